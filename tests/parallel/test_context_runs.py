@@ -9,11 +9,11 @@ import pytest
 import torch.distributed as dist
 
 import trainingkit
-from parallel import replica_runs
+from parallel import combinations, replica_runs
 from parallel.mesh_runs import overrides, write_recipe
 from ranks import Context, Pool
 from ranks.cli import run_cli
-from support.compiled_runs import counting_backend
+from support import compiled_runs
 from trainingkit.core.records import StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.order import SampleOrder
@@ -56,7 +56,7 @@ def test_layout_matches_one_process_and_counts_each_token_once(pool: Pool, tmp_p
 
 
 def train_compiled(context: Context, folder: Path, settings: dict[str, Any]) -> tuple[int, int]:
-    with counting_backend() as backend:
+    with compiled_runs.counting_backend() as backend:
         train(context, folder, settings | {"run.compile": "on", "parallel.recompute": "full"})
     return backend.graphs, backend.calls
 
@@ -66,6 +66,23 @@ def test_compiled_blocks_are_one_graph_with_their_exchange(pool: Pool, tmp_path:
     results = pool.run(train_compiled, 2, tmp_path / "run", CONTEXT | {"batch.size": SAMPLES})
     assert replica_runs.update_error(tmp_path / "run", SAMPLES, STEPS) < 1e-3
     assert results == [(1, 4 * STEPS)] * 2
+
+
+def train_on_padded_rows(context: Context, folder: Path, model: str, settings: dict[str, Any]) -> dict[str, str]:
+    return compiled_runs.train(folder, model, "padded", CONTEXT | settings, context.world_size)
+
+
+@pytest.mark.long
+def test_fused_lora_matches_one_process(pool: Pool, tmp_path: Path) -> None:
+    settings = {"run.fused_kernels": "on", "memory.chunked_loss": "on", "parallel.recompute": "selective"}
+    pool.run(train_on_padded_rows, 2, tmp_path, "lora", settings)
+    assert combinations.update_error(tmp_path, "lora", "padded") < 1e-3
+
+
+@pytest.mark.long
+def test_fp8_adds_only_its_rounding_error(pool: Pool, tmp_path: Path) -> None:
+    pool.run(train_on_padded_rows, 2, tmp_path, "llama", {"precision.compute": "fp8", "precision.emulate": True})
+    assert 0.02 < combinations.update_error(tmp_path, "llama", "padded") < 0.15  # e4m3 rounds a value by up to 6%.
 
 
 def waits_on_gpu(context: Context) -> list[str]:
