@@ -27,8 +27,7 @@ def declare_trained_length(folder: Path, seq_len: int) -> None:
         return
     values = read_json(folder / CONFIG)
     text = values.get("text_config") or values
-    if 0 < (text.get("max_position_embeddings") or 0) < seq_len and has_open_context(
-        read_config(folder).get_text_config()
-    ):
+    declared = text.get("max_position_embeddings") or 0
+    if 0 < declared < seq_len and has_open_context(read_config(folder).get_text_config()):
         text["max_position_embeddings"] = seq_len
         update_json(folder / CONFIG, values)

@@ -208,9 +208,9 @@ def _find_cast_layers(modules: Sequence[Any], dtype: torch.dtype) -> list[Fusion
     """Return the frozen linear layers in `dtype`. Unfused, autocast to another dtype saves a copy of their weights."""
     layers: list[Any] = [each for each in modules if type(each) is nn.Linear and operands_of(each)]
     layers = [each for each in layers if each.weight.dtype == dtype and not each.weight.requires_grad]
-    return (
-        [Fusion(FP16_LINEAR, layers, _lora_forward, local_features(layers[0])[1], can_compile=False)] if layers else []
-    )
+    if not layers:
+        return []
+    return [Fusion(FP16_LINEAR, layers, _lora_forward, local_features(layers[0])[1], can_compile=False)]
 
 
 def _find_lora_layers(modules: Sequence[Any]) -> list[Fusion]:
@@ -226,9 +226,8 @@ def _find_gated_mlps(modules: Sequence[Any]) -> list[Fusion]:
     """Return the MLPs whose forward uses nothing but three projections and a known activation."""
     mlps: list[Any] = [module for module in modules if set(_forward_code(module).co_names) == MLP_NAMES]
     mlps = [mlp for mlp in mlps if type(mlp.act_fn).__name__ in ACTIVATIONS and operands_of(mlp.down_proj)]
-    mlps = [
-        mlp for mlp in mlps if not is_wrapped(mlp.down_proj, Slot.TENSOR_PARALLEL)
-    ]  # Its collective would be skipped.
+    # The fused form would skip the collective of a down projection that has its own.
+    mlps = [mlp for mlp in mlps if not is_wrapped(mlp.down_proj, Slot.TENSOR_PARALLEL)]
     mlps = [mlp for mlp in mlps if all(map(_runs_own_code, mlp.children()))]
     return [
         Fusion(GATED_MLP, group, _mlp_forward, group[0].gate_proj.in_features, covers_dropout=True)

@@ -104,7 +104,9 @@ def split_sequence(model: nn.Module, names: Sequence[str], plan: Mapping[str, st
             if not is_split:
                 unsplit.append(entry)
         mark_partial_gradients(block, skip=tuple(unsplit))
-        wrapper = _SequenceBlock(block, stack, entries, name == names[0], name == names[-1], has_dropout(block))
+        wrapper = _SequenceBlock(
+            block, stack, entries, is_first=name == names[0], is_last=name == names[-1], has_dropout=has_dropout(block)
+        )
         wrap_forward(block, Slot.TENSOR_PARALLEL, wrapper)
 
 

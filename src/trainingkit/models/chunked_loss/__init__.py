@@ -512,7 +512,9 @@ def _softmax_in_blocks(
     project: Projection, raw: Tensor, target: Tensor, with_gradient: bool
 ) -> tuple[Tensor, Tensor, Tensor | None]:
     """Run `_softmax_step` on a few rows at a time, whose fp32 copy stays in the cache. The gradient replaces `raw`."""
-    count, values, hits = -(-len(raw) // CPU_SOFTMAX_ROWS), [], target.new_zeros(())
+    count = -(-len(raw) // CPU_SOFTMAX_ROWS)
+    values = []
+    hits = target.new_zeros(())
     for rows, targets in zip(raw.tensor_split(count), target.tensor_split(count), strict=True):
         own_values, own_hits, gradient = _softmax_step(project, rows.detach(), targets, with_gradient)
         values.append(own_values)
@@ -552,7 +554,10 @@ def _accumulate_weight_gradient(total: Tensor, gradient: Tensor, hidden: Tensor,
     buffer = hidden.new_empty(total[:rows].shape)
     for part, columns in zip(total.split(rows), gradient.split(rows, 1), strict=True):
         term = torch.mm(columns.t(), hidden, out=buffer[: len(part)])
-        (kernels.add_bf16_in_place if uses_numba else Tensor.add_)(part, term)
+        if uses_numba:
+            kernels.add_bf16_in_place(part, term)
+        else:
+            part.add_(term)
 
 
 class _TargetLogProbabilities(torch.autograd.Function):

@@ -297,7 +297,8 @@ def _attend(base: Callable[..., Any] | None, module: nn.Module, *args: Any, **op
         return base(module, *args, **options)
     shape = (_compute_dtype(query), query.shape[-1])
     has_kernel = query.shape[-1] == value.shape[-1] and (query.is_cpu or shape in mask.segments.varlen.verified)
-    is_plain_call = not options.get("dropout") and options.get("softcap") is options.get("position_bias") is None
+    changes_scores = options.get("softcap") is not None or options.get("position_bias") is not None
+    is_plain_call = not options.get("dropout") and not changes_scores
     if not (mask.is_traceable and has_kernel and is_plain_call):
         return _attend_eagerly(base, module, *args, **options)
     mask.ran_in_graph = True

@@ -70,15 +70,14 @@ def rank_shares(model: nn.Module, recipe: Recipe, degrees: Degrees, tokens: int)
     if plans.is_own:  # Outside the blocks, these plans shard only trainable matrices.
         unsplit = {id(each) for each in model.parameters() if not each.requires_grad} - parameter_ids(blocks)
 
+    def shard_size(parameter: nn.Parameter) -> int:
+        is_split = parameter.dim() > 1 and id(parameter) not in unsplit
+        ranks = degrees.stage_ranks if is_split else degrees.weight_shards
+        return -(-parameter.numel() // ranks)
+
     def local(modules: list[nn.Module]) -> dict[str, int]:
         own = {id(parameter) for module in modules for parameter in module.parameters()}
-        return {
-            name: -(
-                -p.numel() // (degrees.stage_ranks if p.dim() > 1 and id(p) not in unsplit else degrees.weight_shards)
-            )
-            for name, p in model.named_parameters()
-            if id(p) in own
-        }
+        return {name: shard_size(p) for name, p in model.named_parameters() if id(p) in own}
 
     if degrees.pipeline == 1:
         return [RankShare(degrees, local([model]), frozenset(range(len(blocks))))]

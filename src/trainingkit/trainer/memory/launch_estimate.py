@@ -298,9 +298,8 @@ def explain_kill(recipe: Recipe, recorded: Mapping[str, int], worker_bytes: int)
     info, blocks, frozen = open_data(recipe).info, 0, NOTHING_FROZEN
     if recipe.model_section().parameter_count(info) is not None:  # Otherwise, building would run the user's code.
         model, mesh = build_on_meta(lambda: recipe.build_model(info, weights=False)), recipe.parallel
-        share = footprints(
-            model, recipe, info, Degrees(1, mesh.weight_shards, mesh.tensor, mesh.pipeline), on_gpu=False
-        )[0]
+        degrees = Degrees(shard=mesh.weight_shards, tensor=mesh.tensor, pipeline=mesh.pipeline)
+        share = footprints(model, recipe, info, degrees, on_gpu=False)[0]
         sizes = sizes or {name: share.device[STEP][name] for name in (PARAMETERS, GRADIENTS, STATES)}
         blocks, frozen = len(share.share.blocks), replace(FrozenBytes.of(model, recipe), streamable=0)
     sizes[PROCESS] = PROCESS_BYTES

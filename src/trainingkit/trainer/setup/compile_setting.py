@@ -37,8 +37,9 @@ def apply_compile_setting(
     """
     model = chunks[0].model
     obstacle = _obstacle(model, recipe, session, is_chosen=is_chosen)
-    own = [is_chosen and obstacle is None, _surprising_obstacle(model, recipe, session, is_chosen=is_chosen)]
-    ranks = on_all_ranks(session.control_group, lambda: own, doing="deciding whether to compile")
+    can_compile = is_chosen and obstacle is None
+    surprise = _surprising_obstacle(model, recipe, session, is_chosen=is_chosen)
+    ranks = on_all_ranks(session.control_group, lambda: [can_compile, surprise], doing="deciding whether to compile")
 
     size = session.mesh.replica_ranks if session.mesh else 1
     first = session.rank - session.rank % size
@@ -68,7 +69,7 @@ def _compile(chunks: Sequence[Chunk], recipe: Recipe, session: Session, info: Da
     parallel = recipe.parallel
     if session.mesh is not None and parallel.pipeline > 1:  # A stage compiles only when its first input arrives.
         session.mesh.extend_timeouts(STAGE_COMPILE_S * parallel.pipeline)
-    in_lockstep = parallel.expert > 1 or parallel.replica_ranks > parallel.shard * parallel.pipeline
+    in_lockstep = parallel.splits_layers or parallel.context > 1
     compile_blocks(blocks, dynamic=dynamic_shapes(recipe, session, info.variable_length), in_lockstep=in_lockstep)
 
 

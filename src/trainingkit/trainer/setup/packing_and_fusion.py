@@ -129,12 +129,14 @@ def pack_for_mesh(
     divider = partial(BatchDivider, section.pipeline, count, max(1, MAX_ROW_TOKENS // (corpus.info.seq_len or 1)))
     if batch is None:
         return divider(by_length=False), note
-    routes = is_pipeline and outline is not None and has_router_loss(model, outline)
+    obstacle = ""
+    if is_pipeline and outline is not None and has_router_loss(model, outline):
+        obstacle = "its load-balancing loss spans the stages"
     with stand_in_weights(model):
         if is_pipeline and not _passes_token_states(model, batch):
             reason = "the blocks do not pass on one hidden state per token"
             return divider(by_length=False), _padding_note(reason, unused)
-        result = _remove_padding(model, recipe, batch, "its load-balancing loss spans the stages" * routes)
+        result = _remove_padding(model, recipe, batch, obstacle)
     form, reason = result.form, result.reason
     group = session.control_group if section.replica_ranks > section.shard else None  # Such ranks share their batches.
     if group and len(set(all_gather_json(form.value, group))) > 1:
