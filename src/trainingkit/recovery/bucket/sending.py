@@ -59,7 +59,7 @@ class Sender:
         on_problem: Receives the reason for a delay, and "" once it has passed.
 
     Attributes:
-        is_sending: Whether some of this rank's own files are not yet in the bucket.
+        is_sending: Whether the committer may have to wait for some of this rank's files.
         others_are_done: Set by the owner once no rank is sending. A file that is still missing then will never come.
         progressed_s: The monotonic time of the latest progress.
     """
@@ -97,7 +97,8 @@ class Sender:
             for upload in self._uploads:
                 failpoint("upload.begin", upload.step)
                 self._send_files(upload)
-                self.is_sending = upload is not self._uploads[-1]
+                # The committer's later files must not keep it waiting for a file of this upload that was deleted.
+                self.is_sending = upload.snapshot is None and upload is not self._uploads[-1]
                 if upload.snapshot is not None:
                     self._complete(upload.snapshot, upload.folder)
         except _Cancelled:
