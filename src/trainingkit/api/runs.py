@@ -152,9 +152,8 @@ class Run:
 
     def _open(self, folder: StrPath) -> None:
         run = _open_view(folder) if is_url(folder) else RunFolder(user_path(Path(folder)).resolve())
-        self._folder = (
-            run if run.hosts.is_file() else RunFolder.existing(run.root)
-        )  # no recipe while it waits for hosts
+        # A run has no recipe while it waits for its hosts.
+        self._folder = run if run.hosts.is_file() else RunFolder.existing(run.root)
         self.folder = run.root
         self._url = own_url(run) if is_view(run) else None
         self._loaded: tuple[object, TextModel] | None = None
