@@ -26,6 +26,7 @@ from support.pretrained import tiny_chat_model, write_chats
 from trainingkit.config.recipe import load_run_recipe
 from trainingkit.core.records import EvalRecord, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.trainer.setup.open_data import saved_data_info
 
 pytestmark = pytest.mark.long
 
@@ -179,6 +180,19 @@ def test_pretrain_on_an_export_names_the_command_that_keeps_its_weights(command:
     succeed(command, "export", "runs/first", "model")
     ended = command("train", "pretrain", "--model", "model", "--data", "better.txt", "--dry-run")
     assert "trainingkit train --from runs/first --data better.txt\n" in ended.stderr
+
+
+def test_a_first_run_declares_its_context_and_a_fine_tune_keeps_longer_rows(command: Command, first: Path) -> None:
+    succeed(command, "export", first, "model")
+    assert AutoConfig.from_pretrained("model").max_position_embeddings == 16
+    write_chats(Path("chats.jsonl"))
+    succeed(
+        command, "train", "finetune", "--model", "model", "--data", "chats.jsonl", "--steps", 1, "--output_dir", "ft"
+    )
+    info = saved_data_info(RunFolder(Path("ft")))
+    assert info.seq_len > 16 and info.loss.too_long == 0
+    succeed(command, "export", "ft", "tuned", "--merge")
+    assert AutoConfig.from_pretrained("tuned").max_position_embeddings == info.seq_len
 
 
 def test_learned_positions_cannot_grow(command: Command) -> None:

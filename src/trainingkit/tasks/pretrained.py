@@ -12,6 +12,7 @@ from typing import Any, Literal
 
 from trainingkit.core import hub
 from trainingkit.core.errors import ModelError
+from trainingkit.models.context_length import accepted_positions
 from trainingkit.models.model_folder import read_config
 
 Family = Literal["decoder", "encoder", "encoder-decoder", "vision"]
@@ -113,9 +114,8 @@ class Pretrained:
     @property
     def context_length(self) -> int | None:
         """The longest sequence that the model accepts, or None if it has no limit."""
-        config = self.config.get_text_config()
-        positions = getattr(config, "max_position_embeddings", None) or getattr(config, "max_seq_len", None)
-        if not positions or positions < 0:
+        positions = accepted_positions(self.config.get_text_config())
+        if positions is None:
             return None
         # RoBERTa reserves two positions, which only its tokenizer accounts for.
         if self.family == "encoder" and self.has_tokenizer:

@@ -50,4 +50,6 @@ def _has_config(recipe: Path, exported: dict[str, object]) -> bool:
         config = json.loads(toml.read(recipe)["model"]["config"])
     except (ConfigError, OSError, KeyError, TypeError, ValueError):
         return False
-    return all(exported.get(key) == value for key, value in config.items() if isinstance(value, int))
+    sizes = {key: value for key, value in config.items() if isinstance(value, int)}
+    sizes.pop("max_position_embeddings", None)  # The export declares the trained length instead.
+    return all(exported.get(key) == value for key, value in sizes.items())

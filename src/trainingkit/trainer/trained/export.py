@@ -140,11 +140,31 @@ def export_model(
         save_model(model, folder, notify)
         files.add_version_4_keys(folder / files.CONFIG)
     _record_pretraining_lr(trained, folder / files.CONFIG)
-    declare_trained_length(folder, max(trained.info.seq_len or 0, recipe.phase.longest_seq_len or 0))
+    _declare_context(trained, folder, notify)
     for note in _save_generation_files(model, trained.info, tokenizer, folder, base, token_ids):
         notify(f"Note: {note}")
     write_model_card(trained, folder, is_adapter=is_adapter)
     return Exported(is_adapter, is_widened)
+
+
+def _declare_context(trained: TrainedModel, folder: Path, notify: Notify) -> None:
+    """Write the trained context length to config.json. An adapter has none, so say if it exceeds its base's."""
+    config: Any = getattr(trained.model, "config", None)
+    if not hasattr(config, "get_text_config"):  # A user's own class may have another kind of configuration.
+        return
+    recipe = trained.recipe
+    seq_len = max(trained.info.seq_len or 0, recipe.phase.longest_seq_len or 0)
+    if (folder / files.CONFIG).is_file():
+        # A user's function may have loaded pretrained weights.
+        is_from_scratch = recipe.model["kind"] != "python" and not recipe.model_section().is_pretrained()
+        declare_trained_length(folder, config, seq_len, is_from_scratch=is_from_scratch)
+        return
+    declared = getattr(config.get_text_config(), "max_position_embeddings", None) or 0
+    if 0 < declared < seq_len:
+        notify(
+            f"Note: The adapter was trained on up to {seq_len:,} tokens, but servers keep its base's context of "
+            f"{declared:,}. For longer prompts, export with --merge."
+        )
 
 
 def _record_pretraining_lr(trained: TrainedModel, config: Path) -> None:

@@ -21,6 +21,7 @@ from trainingkit.core.errors import ModelError
 from trainingkit.core.units import format_bytes
 from trainingkit.data.conversations import Conversation
 from trainingkit.device import allocated_bytes, is_gpu, reserved_bytes, unreserved_bytes
+from trainingkit.models.context_length import accepted_positions
 from trainingkit.models.deferred_loading import can_defer, from_pretrained_deferred
 from trainingkit.models.export import ADAPTER_CONFIG, ADAPTER_MODEL_CONFIG
 from trainingkit.models.export_files import (
@@ -455,8 +456,7 @@ def _check_can_generate(model: Any) -> None:
 
 
 def _context_length(model: Any) -> int | None:
-    positions = getattr(model.config.get_text_config(), "max_position_embeddings", None)
-    return positions if positions and positions > 0 else None
+    return accepted_positions(model.config.get_text_config())
 
 
 def _generation_settings(model: Any, tokenizer: Any, folder: Path | None, *trained_stops: int | None) -> dict[str, Any]:
