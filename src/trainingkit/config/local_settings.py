@@ -11,6 +11,7 @@ from typing import Any
 
 from trainingkit.core import toml
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.urls import is_url
 
 PATH_KEYS = (
     "model.path",
@@ -129,6 +130,15 @@ def input_paths(table: Mapping[str, Any]) -> dict[str, Path]:
 
     The items of a list have keys such as `data.extra_paths[0]` and `data.sources[0].path`.
     """
+    return {key: Path(name) for key, name in _input_names(table).items() if Path(name).is_absolute()}
+
+
+def input_urls(table: Mapping[str, Any]) -> dict[str, str]:
+    """Return the URLs among a resolved recipe's inputs, keyed as in `input_paths`."""
+    return {key: name for key, name in _input_names(table).items() if is_url(name)}
+
+
+def _input_names(table: Mapping[str, Any]) -> dict[str, str]:
     settings, paths = flatten(table), {}
     for key in PATH_KEYS:
         value = settings.get(key)
@@ -140,7 +150,7 @@ def input_paths(table: Mapping[str, Any]) -> dict[str, Path]:
                 paths |= {f"{key}[{index}].{name}": item.get(name) for name in SOURCE_PATHS}
             else:
                 paths[f"{key}[{index}]"] = item
-    return {key: Path(path) for key, path in paths.items() if isinstance(path, str) and Path(path).is_absolute()}
+    return {key: path for key, path in paths.items() if isinstance(path, str)}
 
 
 def setting_of(key: str) -> str:
@@ -148,7 +158,7 @@ def setting_of(key: str) -> str:
     return key.partition("[")[0]
 
 
-def with_inputs_at(table: Mapping[str, Any], paths: Mapping[str, Path]) -> dict[str, Any]:
+def with_inputs_at(table: Mapping[str, Any], paths: Mapping[str, Path | str]) -> dict[str, Any]:
     """Return the settings that point a recipe's inputs at new `paths`, which are keyed as in `input_paths`."""
     settings, changed = flatten(table), {}
     for key, path in paths.items():

@@ -1,6 +1,7 @@
 """The recipe and inputs that the first host offers, and how `join` adapts them to its own host.
 
-A received recipe is not trusted. It cannot choose where this host writes, and it cannot run code without permission.
+A received recipe is not trusted. It cannot choose where this host writes. Without permission, it cannot run code or
+read a bucket.
 """
 
 from __future__ import annotations
@@ -23,6 +24,7 @@ from trainingkit.config.local_settings import (
     flatten,
     input_exists,
     input_paths,
+    input_urls,
     setting_of,
     with_inputs_at,
 )
@@ -36,11 +38,10 @@ from trainingkit.core.gate import Gate
 from trainingkit.core.logging import print_detail, print_line
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import check
-from trainingkit.core.urls import is_url
-from trainingkit.data.weighted_sources import named_paths
 from trainingkit.launch.checks import folder_taken, has_snapshots
 from trainingkit.launch.hosts.host_record import ScriptLayout
 from trainingkit.launch.hosts.invitations import InviteOptions
+from trainingkit.launch.hosts.received_urls import foreign_urls, refuse_urls, require_own_data
 from trainingkit.launch.hosts.software import digest_source, find_releases
 from trainingkit.launch.phases.tokenizer import unpack_tokenizer
 from trainingkit.launch.sharing.opening import ExchangeOffer
@@ -64,6 +65,7 @@ _NEVER_SHARED = ("workers", "gpus_per_worker", "trackers")
 _KEPT_ON_RESUME = (
     "run.threads",
     "run.device",
+    "data.cache_size",
     "batch.threads",
     "batch.depth",
     "memory.budget",
@@ -192,15 +194,22 @@ def local_run_folder(offer: Offer, folder: Path | None) -> RunFolder:
 
 
 def local_recipe(
-    offer: Offer, run: RunFolder, overrides: Sequence[str], *, allow_code: bool, download: Download | None = None
+    offer: Offer,
+    run: RunFolder,
+    overrides: Sequence[str],
+    *,
+    allow_code: bool,
+    allow_urls: bool = False,
+    download: Download | None = None,
 ) -> Recipe:
     """Adapt the offered recipe to this host. A resumed run keeps this host's paths, resources and trackers.
 
     Args:
+        allow_urls: Whether to read URLs that this host's user has not named.
         download: Called for the inputs that this host lacks, if the offer shares them.
 
     Raises:
-        ConfigError: If the recipe names Python code without `allow_code`, or an input is missing on this host.
+        ConfigError: If the recipe names code or a URL that is not allowed, or an input is missing on this host.
         RunFolderError: If `run` holds a different run.
     """
     if not allow_code:
@@ -214,21 +223,19 @@ def local_recipe(
     local = {key: value for key, value in flatten(stored).items() if key in _KEPT_ON_RESUME}
     explicit = flatten(toml.apply_overrides({}, overrides))
     previous = input_paths(stored)
-    if "data.path" in explicit:  # `--data` names all of this host's data
-        table["data"] = {key: value for key, value in table.get("data", {}).items() if key != "extra_paths"}
+    table = without_replaced_data(table, explicit)
     per_host = bool(flatten(table).get("data.per_host"))
-    if per_host and "data.path" not in explicit and not resumed:
-        _refuse_data_urls(table)
     located, missing = locate_inputs(table, explicit, previous)
-    if download is not None and offer.data is not None:  # This host may have no credentials for the model's bucket.
-        shared = offer.data.keys
-        missing |= {key: Path(url) for key, url in model_urls(table).items() if key in shared and key not in explicit}
+    if download is not None:
+        missing |= shared_model_urls(offer, explicit)
+    kept = _kept_remote_inputs(table, explicit, stored)
+    missing = {key: path for key, path in missing.items() if key not in kept}
     for key, path in missing.items():
         if download is None or offer.data is None or key not in offer.data.keys:
             raise _missing_input(setting_of(key), path, can_share=not per_host)
     if missing and download is not None and offer.data is not None:
         located |= download(offer.data.address, list(missing))
-    local |= with_inputs_at(table, located)
+    local |= with_inputs_at(table, located | kept)
     for section in ("model", "data"):
         key = f"{section}.path"
         if key in previous and key not in local and input_exists(previous[key]):
@@ -238,10 +245,40 @@ def local_recipe(
     table = toml.apply_overrides(
         table, [*as_overrides(local), *overrides, *as_overrides({"run.folder": str(run.root)})]
     )
+    urls = foreign_urls(table, explicit, input_urls(stored))
+    if per_host:
+        require_own_data(urls)
+    if not allow_urls:
+        refuse_urls(urls, table)
     recipe = resolve_recipe(check(Recipe, table, options=True))
     if resumed:
         _check_same_run(check(Recipe, stored), recipe, run)
     return recipe
+
+
+def without_replaced_data(table: Mapping[str, Any], explicit: Container[str]) -> dict[str, Any]:
+    """Return a recipe without its further paths and sources if `--data` is given, which names all of a host's data."""
+    if "data.path" not in explicit:
+        return dict(table)
+    data = {key: value for key, value in table.get("data", {}).items() if key not in ("extra_paths", "sources")}
+    return {**table, "data": data}
+
+
+def shared_model_urls(offer: Offer, explicit: Container[str]) -> dict[str, Path]:
+    """Return the URLs of `model_urls` whose files this host downloads from the run, and not from their bucket."""
+    shared = offer.data.keys if offer.data else ()
+    return {key: Path(url) for key, url in model_urls(offer.recipe).items() if key in shared and key not in explicit}
+
+
+def _kept_remote_inputs(
+    table: Mapping[str, Any], explicit: Container[str], stored: Mapping[str, Any]
+) -> dict[str, Path | str]:
+    """Return this host's earlier URLs, and its earlier local copies of the inputs that the recipe has at a URL."""
+    offered_urls = input_urls(table)
+    offered = {*offered_urls, *input_paths(table)}
+    copies = {key: path for key, path in input_paths(stored).items() if key in offered_urls and input_exists(path)}
+    earlier = copies | input_urls(stored)
+    return {key: place for key, place in earlier.items() if key in offered and setting_of(key) not in explicit}
 
 
 def locate_inputs(
@@ -272,17 +309,6 @@ def _refuse_code(table: Mapping[str, Any]) -> None:
             field=repr(next(iter(code))),
             found=", ".join(map(repr, code.values())),
             next_step="If you trust the first host and this code, join again with --allow-code.",
-        )
-
-
-def _refuse_data_urls(table: Mapping[str, Any]) -> None:
-    """Keep the first host from choosing, as this host's own data, a bucket that only this host can read."""
-    if url := next(filter(is_url, named_paths(table.get("data", {}))), None):
-        raise ConfigError(
-            "Each host of this run trains on its own data.",
-            field="data.path",
-            found=f"the first host's {url}",
-            next_step="Name this host's data, and join again with --data PATH.",
         )
 
 

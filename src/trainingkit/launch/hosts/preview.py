@@ -21,8 +21,9 @@ from trainingkit.core.logging import print_line
 from trainingkit.core.units import format_bytes, format_plural, format_rate, format_seconds
 from trainingkit.launch.hosts.access import Preview, joining_host, warn_of_differences
 from trainingkit.launch.hosts.invitations import NO_PORT, InviteOptions
-from trainingkit.launch.hosts.offer import Offer, locate_inputs, named_code
+from trainingkit.launch.hosts.offer import Offer, locate_inputs, named_code, shared_model_urls, without_replaced_data
 from trainingkit.launch.hosts.pace import RunPace
+from trainingkit.launch.hosts.received_urls import foreign_urls
 from trainingkit.launch.hosts.retry import JoinRetry
 from trainingkit.launch.script_workload import describe_script
 from trainingkit.launch.sharing.sent_files import PROJECT
@@ -102,7 +103,10 @@ def _print_rows(preview: Preview, rows: dict[str, str]) -> None:
 def _describe_recipe(offer: Offer, overrides: Sequence[str], max_bytes: int) -> Iterator[tuple[str, str]]:
     """Yield the rows about a recipe's downloads and code."""
     explicit = flatten(toml.apply_overrides({}, overrides))
-    located, missing = locate_inputs(offer.recipe, explicit, {})
+    table = without_replaced_data(offer.recipe, explicit)
+    located, missing = locate_inputs(table, explicit, {})
+    missing |= shared_model_urls(offer, explicit)
+    urls = foreign_urls(table, {*explicit, *missing}, {})
     downloads = []
     lacking = []
     for key, path in missing.items():
@@ -116,12 +120,14 @@ def _describe_recipe(offer: Offer, overrides: Sequence[str], max_bytes: int) -> 
     settings = flatten(offer.recipe)
     for section in ("model", "data"):
         key = f"{section}.path"
-        is_on_hub = key in settings and not any(key in paths for paths in (explicit, located, missing))
+        is_on_hub = key in settings and not any(key in paths for paths in (explicit, located, missing, urls))
         if is_on_hub:
             downloads.append(_describe_hub_input(section, str(settings[key]), settings.get(f"{section}.revision")))
     yield "Download", "; ".join(downloads) or "nothing"
     if lacking:
         yield "Missing", f"{', '.join(lacking)}, which the run does not share. Ask for a copy."
+    if urls:
+        yield "Buckets", f"{', '.join(urls.values())}, which an invited machine reads only if you name them."
     code = [f"{key} = {located.get(key, value)}" for key, value in named_code(offer.recipe).items()]
     yield "Code", "; ".join(code) or "none. Only TrainingKit's own trainer runs."
 

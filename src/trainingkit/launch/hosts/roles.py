@@ -485,7 +485,11 @@ class _JoiningHost(JobMember):
         return Meeting(job.run, access, script.config, verdict, is_reported=True)
 
     def _local_recipe(self, offer: Offer, run: RunFolder) -> Recipe:
-        recipe = local_recipe(offer, run, self._overrides, allow_code=self._allow_code, download=self._download)
+        # In a trusted network, the hosts are the user's own.
+        allow_urls = self._invite is None
+        recipe = local_recipe(
+            offer, run, self._overrides, allow_code=self._allow_code, allow_urls=allow_urls, download=self._download
+        )
         return with_host_workers(recipe, self._overrides, keep="workers" in recipe.model_fields_set)
 
     def _stored_workload(self, run: RunFolder) -> Workload:

@@ -37,7 +37,7 @@ from filelock import FileLock, Timeout
 from pydantic import Field, NonNegativeInt, TypeAdapter
 
 from trainingkit.cluster.network import Address, ThreadedServer, connect, listen
-from trainingkit.config.local_settings import flatten, input_paths, setting_of
+from trainingkit.config.local_settings import input_paths, input_urls, setting_of
 from trainingkit.core import hub
 from trainingkit.core.errors import ClusterError, DataError
 from trainingkit.core.file_copier import BLOCK_BYTES, read_blocks, write_file
@@ -47,7 +47,6 @@ from trainingkit.core.logging import print_detail, print_line
 from trainingkit.core.received_files import is_inside, partial_path, receiving, require_inside
 from trainingkit.core.status import ProgressEstimator, ShowStatus, ignore_status
 from trainingkit.core.units import format_bytes, format_plural
-from trainingkit.core.urls import is_url
 from trainingkit.data.files import DataFile, find_files
 from trainingkit.launch.sharing.file_stream import read_line, write_lines
 from trainingkit.launch.sharing.frozen_files import FrozenFiles
@@ -142,7 +141,7 @@ def model_inputs(table: Mapping[str, Any]) -> dict[str, Path]:
 
 def model_urls(table: Mapping[str, Any]) -> dict[str, str]:
     """Return the URLs of a resolved recipe's model, adapter and tokenizer, by key."""
-    return {key: url for key, url in flatten(table).items() if key in MODEL_SETTINGS and is_url(url)}
+    return {key: url for key, url in input_urls(table).items() if key in MODEL_SETTINGS}
 
 
 def cached_model_inputs(table: Mapping[str, Any]) -> dict[str, Path]:
