@@ -28,7 +28,9 @@ from trainingkit.data.loader import Loader
 from trainingkit.data.mixture import sample_order
 from trainingkit.data.sources.auto import AutoData
 from trainingkit.data.sources.corpus import CorpusData
+from trainingkit.data.text import readers
 from trainingkit.data.text.build import BuildOptions, build_tokens
+from trainingkit.data.text.whole_text import WholeText
 from trainingkit.trainer.balance.deal import CostModel, MicroBatchLimit
 from trainingkit.trainer.balance.global_loader import GlobalLoader
 
@@ -119,6 +121,45 @@ def test_copies_of_the_validation_text_are_not_trained_on(tmp_path):
     corpus, tokenizer = settings.open(), tokenizer_of(settings)
     assert held_out in tokenizer.decode(labeled_tokens(corpus.validation, range(len(corpus.validation))), False)
     assert held_out not in tokenizer.decode(epoch_tokens(corpus.train), False)
+
+
+def test_copies_are_also_removed_from_plain_text(tmp_path):
+    (folder := tmp_path / "corpus").mkdir()
+    lines = [text.ljust(100, ".") for text in documents("line", 300)]
+    (folder / "a.txt").write_text("\n".join(lines), encoding="utf-8")
+    shutil.copy(folder / "a.txt", folder / "b.txt")
+    settings = corpus_at(folder, seq_len=128)
+    corpus, tokenizer = settings.open(), tokenizer_of(settings)
+    held_out = set(marks(tokenizer, corpus.validation.stream.read(0, len(corpus.validation.stream)).tolist()))
+    assert held_out and held_out.isdisjoint(marks(tokenizer, epoch_tokens(corpus.train)))
+
+
+@pytest.mark.parametrize("stream", ["on", "off"])
+def test_overlapping_sources_do_not_train_on_each_others_validation_text(tmp_path, stream):
+    folder = write_shards(tmp_path / "corpus", 8)
+    sources = [{"path": str(folder), "weight": 1.0}, {"path": str(folder / "00[1-3].jsonl"), "weight": 1.0}]
+    settings = CorpusData(sources=sources, seq_len=128, vocab_size=300, stream=stream)
+    corpus, tokenizer = settings.open(), tokenizer_of(settings)
+    for split, other in zip(corpus.validation.sources, reversed(corpus.train.sources), strict=True):
+        held_out = set(marks(tokenizer, split.stream.read(0, len(split.stream)).tolist()))
+        assert held_out and held_out.isdisjoint(marks(tokenizer, labeled_tokens(other, range(len(other)))))
+
+
+def test_validation_files_that_repeat_the_training_text_get_a_warning(tmp_path):
+    folder = write_shards(tmp_path / "corpus", 4)
+    shutil.copy(folder / "001.jsonl", tmp_path / "copy.jsonl")
+    assert corpus_at(folder, validation_path=str(tmp_path / "copy.jsonl")).open().info.warnings
+    assert not corpus_at(folder).open().info.warnings
+
+
+def test_a_few_large_local_files_are_read_whole(tmp_path, monkeypatch):
+    monkeypatch.setattr(readers, "MAX_WHOLE_TEXT_BYTES", 2 * SHARD_BYTES)
+    (folder := tmp_path / "corpus").mkdir()
+    chosen = []
+    for number in range(5):
+        (folder / f"{number}.jsonl.gz").write_bytes(as_jsonl(documents(f"s{number}x", 450), compress=True))
+        chosen.append(type(readers.choose_reader(corpus_at(folder, stream="auto"), is_mixed=False)))
+    assert chosen == [WholeText] * 4 + [readers.StreamedText]
 
 
 def test_steps_hold_the_same_samples_on_any_ranks_and_mix_many_shards(tmp_path):

@@ -21,6 +21,7 @@ from trainingkit.data.registry import SOURCES, HubDatasetSection
 from trainingkit.data.remote import listing_once
 from trainingkit.data.sources.tokens import DocumentAttention, TokensData
 from trainingkit.data.text.conversion import TextOptions
+from trainingkit.data.text.documents import Span
 from trainingkit.data.text.readers import CorpusReader, TokenFolder, choose_reader
 from trainingkit.data.text.shard_cache import ShardCache
 from trainingkit.data.text.token_cache import (
@@ -150,7 +151,9 @@ class CorpusData(HubDatasetSection):
             )
         separator_id = folder.manifest.separator_id if folder else find_separator(tokenizer, path, None)[1]
         cache = ShardCache(parse_bytes(self.cache_size, field="data.cache_size"))
-        corpora = [reader.open(tokenizer, separator_id, cache) for reader in readers]
+        corpora = [
+            reader.open(tokenizer, separator_id, cache, _others_validation(readers, reader)) for reader in readers
+        ]
         corpus = mix_corpora(self.sources, corpora) if self.sources else _with_own_order(corpora[0])
         corpus = corpus.with_info(document_end_id=separator_id if self.document_attention else None)
         if is_one_folder:  # Its digest covers its tokenizer.
@@ -200,6 +203,11 @@ class CorpusData(HubDatasetSection):
 
 def _first_token_folder(readers: list[CorpusReader]) -> TokenFolder | None:
     return next((reader for reader in readers if isinstance(reader, TokenFolder)), None)
+
+
+def _others_validation(readers: list[CorpusReader], own: CorpusReader) -> list[Span]:
+    """Return the validation text of the other sources, which may overlap this one, as a folder and its best part do."""
+    return [span for reader in readers if reader is not own for span in reader.validation_text()]
 
 
 def _with_own_order(corpus: Corpus) -> Corpus:

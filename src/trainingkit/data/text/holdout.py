@@ -34,6 +34,8 @@ MIN_FILE_SHARE_BYTES = 256
 MIN_COPIED_LINE_BYTES, MIN_COPIED_PASSAGE_BYTES = 80, 200
 """Shorter plain text recurs by chance. Equal rows of a table are copies at any length."""
 MAX_COMPARED_LINES = 500_000
+NOTABLE_COPIES = 0.02
+"""The fraction of the validation text above which copies that stay in the training text get a warning."""
 
 Range = tuple[int, int]
 
@@ -96,6 +98,16 @@ def without_copies(
     """Return the training spans without copies of validation text, and the fraction of that text that has a copy."""
     ranges, fraction = (_cached_copies if is_cached else _find_copies)(train, validation)
     return [part for span, copies in zip(train, ranges, strict=True) for part in _without(span, copies)], fraction
+
+
+def copies_warnings(fraction: float) -> list[str]:
+    """Return a warning if the copies of this fraction of the validation text, which stay in training, matter."""
+    if fraction <= NOTABLE_COPIES:
+        return []
+    return [
+        f"{fraction:.0%} of the validation text also occurs in the training text, so the validation loss will be "
+        "too low. Remove the duplicates, or set data.validation_path to other text."
+    ]
 
 
 def _cached_copies(train: Sequence[Span], validation: Sequence[Span]) -> tuple[list[list[Range]], float]:

@@ -34,7 +34,7 @@ from trainingkit.data.text.shard_cache import ShardCache
 from trainingkit.data.text.shard_stream import ShardedWindows, Shards
 from trainingkit.data.text.streams import ArrayStream, TokenStream, language_corpus, language_info, split_windows
 from trainingkit.data.text.tables import without_excerpts
-from trainingkit.data.text.text_shards import TextFiles, TextSample, TextShards, read_sample
+from trainingkit.data.text.text_shards import SAMPLED_SHARDS, TextFiles, TextSample, TextShards, read_sample
 from trainingkit.data.text.token_cache import cached_tokens
 from trainingkit.data.text.token_folder import MANIFEST_NAME, Split, read_manifest
 from trainingkit.data.text.token_shards import ShardFormat, TokenRange, TokenShards
@@ -67,8 +67,16 @@ class CorpusReader(Protocol):
         """Return training text from which a tokenizer can be trained."""
         ...
 
-    def open(self, tokenizer: Any, separator_id: int, cache: ShardCache) -> Corpus:
-        """Return the source's windows. The training split is `Streamed` if the source is."""
+    def validation_text(self) -> list[Span]:
+        """Return the validation split for `without_copies`, if it is text."""
+        ...
+
+    def open(self, tokenizer: Any, separator_id: int, cache: ShardCache, excluded: Sequence[Span]) -> Corpus:
+        """Return the source's windows. The training split is `Streamed` if the source is.
+
+        Args:
+            excluded: The validation text of the other sources. A source of text does not train on copies of it.
+        """
         ...
 
 
@@ -93,10 +101,17 @@ def choose_reader(settings: CorpusSettings, *, is_mixed: bool) -> CorpusReader:
         return TokenFolder(settings, listings[0], streams=streams, is_mixed=is_mixed)
     if settings.tokenizer and token_shards.holds_shards(files):
         return StoredTokens(settings, listings, streams=streams)
-    if streams or (may_stream and total_bytes(files) > MAX_WHOLE_TEXT_BYTES):
+    if streams or (may_stream and _starts_sooner_as_stream(files, settings)):
         return StreamedText(settings, find_corpus_files(settings, listings))
     settings = settings.fetched()  # Its validation text may be remote.
     return WholeText(settings, find_corpus_files(settings, listings))
+
+
+def _starts_sooner_as_stream(files: list[DataFile], settings: CorpusSettings) -> bool:
+    """Return whether local text is large, and has enough shards that a stream's start does not read it all anyway."""
+    if total_bytes(files) <= MAX_WHOLE_TEXT_BYTES:
+        return False
+    return len(TextFiles(files, settings.text_options)) > SAMPLED_SHARDS
 
 
 class StreamedText:
@@ -116,11 +131,15 @@ class StreamedText:
         """Return the training text of the sampled shards."""
         return self._sample.spans("train")
 
-    def open(self, tokenizer: Any, separator_id: int, cache: ShardCache) -> Corpus:
+    def validation_text(self) -> list[Span]:
+        """Return the validation text of the sampled shards."""
+        return self._sample.compared_spans()
+
+    def open(self, tokenizer: Any, separator_id: int, cache: ShardCache, excluded: Sequence[Span]) -> Corpus:
         """Tokenize the validation text, and estimate the number of training tokens."""
         sample, files = self._sample, [*self._train.files, *self._validation.files]
         note_read(file.path for file in files if not is_url(file.path))
-        shards = TextShards(self._train, sample, tokenizer, separator_id)
+        shards = TextShards(self._train, sample, tokenizer, separator_id, excluded)
         validation, held_out = cached_tokens(sample.spans("validation"), tokenizer, separator_id)
         warnings = (*self._warnings, *sample.warnings, *lossy_tokens_warnings(held_out.tokens, held_out.unknown))
         tokens = self.text_bytes() * shards.tokens_per_byte
@@ -174,7 +193,11 @@ class TokenFolder:
         """Return no text, because the folder has its tokenizer."""
         return []
 
-    def open(self, tokenizer: Any, separator_id: int, cache: ShardCache) -> Corpus:
+    def validation_text(self) -> list[Span]:
+        """Return no text, because the folder has only tokens."""
+        return []
+
+    def open(self, tokenizer: Any, separator_id: int, cache: ShardCache, excluded: Sequence[Span]) -> Corpus:
         """Check that the folder has this tokenizer, and open its shards."""
         own = load_tokenizer(self.section.tokenizer_folder)
         if own.get_vocab() != tokenizer.get_vocab() or self.manifest.separator_id != separator_id:
@@ -193,7 +216,8 @@ class TokenFolder:
         validation = format_count(len(corpus.validation) * self.section.seq_len)
         kind = "a streamed token folder" if self._streams else "a token folder"
         summary = f"Corpus:     {kind}; {train} training and {validation} validation tokens"
-        return corpus.with_overview(summary).with_warnings(*[warning] * bool(prompt_prefix(own)))
+        corpus = corpus.with_overview(summary)
+        return corpus.with_warnings(warning) if prompt_prefix(own) else corpus
 
     def _open_stream(self, cache: ShardCache) -> Corpus:
         manifest, section = self.manifest, self.section
@@ -243,7 +267,9 @@ class StoredTokens:
         splits = find_corpus_files(settings, [list(filter(token_shards.is_shard, each)) for each in listings])
         self._train = _flattened(splits.train)
         self._validation = _flattened((path, filter(token_shards.is_shard, each)) for path, each in splits.validation)
-        self._warnings = splits.warnings + [f"Skipped {len(others)} file(s) beside the token shards."] * bool(others)
+        self._warnings = list(splits.warnings)
+        if others:
+            self._warnings.append(f"Skipped {format_plural(len(others), 'file')} beside the token shards.")
         if settings.validation_path and not self._validation:
             problem = "The validation data of token shards must be token shards too."
             raise DataError(problem, field="data.validation_path", next_step="Name a .bin file, or remove the setting.")
@@ -256,7 +282,11 @@ class StoredTokens:
         """Return no text, because the tokenizer is named."""
         return []
 
-    def open(self, tokenizer: Any, separator_id: int, cache: ShardCache) -> Corpus:
+    def validation_text(self) -> list[Span]:
+        """Return no text, because the shards have only tokens."""
+        return []
+
+    def open(self, tokenizer: Any, separator_id: int, cache: ShardCache, excluded: Sequence[Span]) -> Corpus:
         """Check the shards' format and tokenizer, and split them."""
         train, head = self._ranges(self._train, tokenizer)
         total = sum(map(len, train))
@@ -276,9 +306,10 @@ class StoredTokens:
                 f"The first {len(head):,} tokens include no {tokenizer.id_to_token(separator_id)}. Attention stays "
                 "within documents only where that token ends them."
             )
+        streamed = ", streamed" if self._streams else ""
         summary = (
             f"Corpus:     {format_plural(len(files), 'token shard')} of {np.dtype(train[0].format.dtype).name}"
-            f"{', streamed' * self._streams}; {format_count(sum(map(len, train)))} training and "
+            f"{streamed}; {format_count(sum(map(len, train)))} training and "
             f"{format_count(len(validation))} validation tokens"
         )
         text = tokenizer.decode(validation.read(0, min(len(validation), CHECKED_TOKENS)).tolist())
@@ -300,8 +331,10 @@ class StoredTokens:
         """Return the tokens of each file, and the first few. A stream checks its other files when it reads them."""
         shard_format = token_shards.read_format(files[0], self._index(files[0]))
         ranges = [TokenRange.whole(file, shard_format, vocabulary_size(tokenizer)) for file in files]
-        for each in () if self._streams and files is self._train else ranges[1:]:
-            self._check(each)
+        is_checked_later = self._streams and files is self._train
+        if not is_checked_later:
+            for each in ranges[1:]:
+                self._check(each)
         head = ranges[0][:CHECKED_TOKENS]
         if self._settings.check_tokenizer:
             token_shards.check_tokenizer(head, files[0], tokenizer)

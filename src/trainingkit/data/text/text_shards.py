@@ -29,8 +29,8 @@ from trainingkit.data.rows import table_format
 from trainingkit.data.text import shard_stream
 from trainingkit.data.text.conversion import TextOptions, convert_files, is_mostly_plain
 from trainingkit.data.text.documents import BLOCK_BYTES, Span, span_bytes, whole_files
-from trainingkit.data.text.holdout import VALIDATION_SHARE, hold_out, without_copies
-from trainingkit.data.text.token_cache import CACHE_VERSION, encode_spans, locked, sample_spans, token_dtype
+from trainingkit.data.text.holdout import VALIDATION_SHARE, copies_warnings, hold_out, without_copies
+from trainingkit.data.text.token_cache import CACHE_VERSION, encode_spans, locked, sample_spans, spans_key, token_dtype
 from trainingkit.data.text.tokenizer import prompt_prefix
 
 SAMPLED_SHARDS, SAMPLED_BYTES = 4, 1 << 28
@@ -68,6 +68,9 @@ class TextFiles:
         self._units = list(_divide(files, can_cut=options.encoding == "utf-8"))
         self._starts = [0, *itertools.accumulate(unit.pieces for unit in self._units)]
 
+    def __len__(self) -> int:
+        return self._starts[-1]
+
     def sizes(self, ratios: dict[str, float]) -> np.ndarray:
         """Return each shard's stored bytes, multiplied by the ratio of its kind."""
         sizes = [total_bytes(unit.files) / unit.pieces * ratios[unit.kind] for unit in self._units]
@@ -87,7 +90,8 @@ class TextFiles:
         """Name a shard for the user."""
         unit, piece = self._find(number)
         others = f" and {len(unit.files) - 1} more files" if len(unit.files) > 1 else ""
-        return location(unit.files[0]) + others + f" (part {piece + 1} of {unit.pieces})" * (unit.pieces > 1)
+        part = f" (part {piece + 1} of {unit.pieces})" if unit.pieces > 1 else ""
+        return location(unit.files[0]) + others + part
 
     def read(self, number: int, folder: Path) -> tuple[list[DataFile], int, list[str], list[str]]:
         """Convert a shard to UTF-8 files in `folder`. Return them, their stored bytes, notes and warnings."""
@@ -133,7 +137,8 @@ def _kind(file: DataFile, *, in_source_tree: bool) -> str:
     suffix = file.path.suffix.lower()
     if in_source_tree and suffix == ".json":  # Only among plain files is a configuration read as text.
         return "text"
-    return (table_format(file.path) or "text") + suffix * (suffix in COMPRESSED_SUFFIXES)
+    compression = suffix if suffix in COMPRESSED_SUFFIXES else ""
+    return (table_format(file.path) or "text") + compression
 
 
 def _cut(unit: _Unit, piece: int, folder: Path) -> list[DataFile]:
@@ -182,6 +187,12 @@ class TextSample:
         """Return the text of "train" or "validation"."""
         path = Path(self.folder, f"{split}.txt")
         return whole_files([DataFile(path.name, path, path.stat().st_size, rows=True)])
+
+    def compared_spans(self) -> list[Span]:
+        """Return the validation text for `without_copies`, which compares tables by rows and plain text by lines."""
+        paths = {True: Path(self.folder, "validation-rows.txt"), False: Path(self.folder, "validation-lines.txt")}
+        files = (DataFile(path.name, path, path.stat().st_size, rows=rows) for rows, path in paths.items())
+        return whole_files([file for file in files if file.n_bytes])
 
 
 def read_sample(train: TextFiles, validation: TextFiles, validation_share: float | None) -> TextSample:
@@ -239,31 +250,50 @@ def _take_sample(train: TextFiles, validation: TextFiles, validation_share: floa
         )
     if span_bytes(kept) > MAX_TOKENIZER_BYTES:
         kept = list(sample_spans(kept, MAX_TOKENIZER_BYTES))
+    rest, fraction = without_copies(kept, held_out, is_cached=False)
+    if validation.files or not _can_remove_copies(kept, rest):
+        warnings += copies_warnings(fraction)
     _write_documents(kept, folder / "train.txt")
     _write_documents(held_out, folder / "validation.txt")
+    _write_documents([span for span in held_out if span.file.rows], folder / "validation-rows.txt")
+    _write_documents([span for span in held_out if not span.file.rows], folder / "validation-lines.txt", b"\n")
     return TextSample(str(folder), ratios, list(texts) if share else [], share, notes, list(dict.fromkeys(warnings)))
 
 
-def _write_documents(spans: Sequence[Span], path: Path) -> None:
+def _can_remove_copies(spans: Sequence[Span], rest: Sequence[Span]) -> bool:
+    """Return whether most of the text remains. A corpus that only repeats itself would otherwise have none left."""
+    return 2 * span_bytes(rest) > span_bytes(spans)
+
+
+def _write_documents(spans: Sequence[Span], path: Path, separator: bytes = b"\0") -> None:
     with open(path, "wb") as target:
         for number, span in enumerate(spans):
-            target.write(b"\0" * (number > 0))
+            if number:
+                target.write(separator)
             with open(span.file.path, "rb") as source:
                 source.seek(span.start)
                 target.write(source.read(span.stop - span.start))
 
 
 class TextShards:
-    """The `Shards` of a text corpus, without its validation text."""
+    """The `Shards` of a text corpus, without its validation text.
 
-    def __init__(self, files: TextFiles, sample: TextSample, tokenizer: Any, separator_id: int) -> None:
-        self.key = files_key([], Path(sample.folder).stem, tokenizer.to_str(), separator_id)
+    Args:
+        excluded: The validation text of other sources, whose copies are removed too.
+    """
+
+    def __init__(
+        self, files: TextFiles, sample: TextSample, tokenizer: Any, separator_id: int, excluded: Sequence[Span]
+    ) -> None:
+        self.key = files_key([], Path(sample.folder).stem, tokenizer.to_str(), separator_id, spans_key(excluded))
         self.dtype = token_dtype(tokenizer)
         self.describe = files.describe
         self._files = files
         self._sample = sample
         self._tokenizer = tokenizer
         self._separator_id = separator_id
+        # Copies stay if the user has chosen both splits.
+        self._excluded = [*(sample.compared_spans() if sample.held_out else ()), *excluded]
         self.tokens_per_byte = self._count_tokens_per_byte()
 
     def quotas(self, seq_len: int) -> np.ndarray:
@@ -278,10 +308,10 @@ class TextShards:
         for warning in warnings:
             LOG.warning("%s: %s", self.describe(number), warning)
         spans = hold_out(files, self._sample.share)[0] if number in self._sample.held_out else whole_files(files)
-        if self._sample.held_out:
-            rest, _ = without_copies(spans, self._sample.spans("validation"), is_cached=False)
-            # As in a corpus that is read whole, copies stay if they are most of the text.
-            spans = rest if 2 * span_bytes(rest) > span_bytes(spans) else spans
+        if self._excluded:
+            rest, _ = without_copies(spans, self._excluded, is_cached=False)
+            if _can_remove_copies(spans, rest):
+                spans = rest
         return encode_spans(spans, self._tokenizer, self._separator_id)
 
     def _count_tokens_per_byte(self) -> float:

@@ -240,7 +240,7 @@ def _encode_chunks(
 
 def locked_entry(spans: Sequence[Span], *settings: object) -> contextlib.AbstractContextManager[Path]:
     """Lock the cache entry for this text and these settings, and yield its path without a suffix."""
-    return locked(_digest(CACHE_VERSION, _spans_key(spans), *settings))
+    return locked(_digest(CACHE_VERSION, spans_key(spans), *settings))
 
 
 @contextlib.contextmanager
@@ -253,7 +253,8 @@ def locked(key: str) -> Iterator[Path]:
             yield folder / key
 
 
-def _spans_key(spans: Sequence[Span]) -> list[object]:
+def spans_key(spans: Sequence[Span]) -> list[object]:
+    """Return a value that changes with the spans and their files."""
     return [files_cache_key(span.file for span in spans), [(span.start, span.stop) for span in spans]]
 
 

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import hashlib
-from dataclasses import dataclass
+from collections.abc import Sequence
+from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import compress
 from pathlib import Path
@@ -19,15 +20,18 @@ from trainingkit.data.splits import unused_test_notes
 from trainingkit.data.text.build import tokenization_notes
 from trainingkit.data.text.conversion import TextOptions, convert_files
 from trainingkit.data.text.documents import BLOCK_BYTES, Span, span_bytes, split_tail, whole_files
-from trainingkit.data.text.holdout import MAX_VALIDATION_BYTES, VALIDATION_SHARE, hold_out, without_copies
+from trainingkit.data.text.holdout import (
+    MAX_VALIDATION_BYTES,
+    VALIDATION_SHARE,
+    copies_warnings,
+    hold_out,
+    without_copies,
+)
 from trainingkit.data.text.named_splits import TEST, VALIDATION, NamedSplits, group_by_split, held_out_split
 from trainingkit.data.text.shard_cache import ShardCache
 from trainingkit.data.text.streams import language_corpus, language_info
 from trainingkit.data.text.tables import without_excerpts
 from trainingkit.data.text.token_cache import cached_tokens
-
-NOTABLE_COPIES = 0.02
-"""The fraction of the validation text above which copies that stay in the training text get a warning."""
 
 
 class CorpusSettings(Protocol):
@@ -142,9 +146,17 @@ class WholeText:
         """Return the training text."""
         return self.text.train
 
-    def open(self, tokenizer: Any, separator_id: int, cache: ShardCache) -> Corpus:
+    def validation_text(self) -> list[Span]:
+        """Return the validation text."""
+        return self.text.validation
+
+    def open(self, tokenizer: Any, separator_id: int, cache: ShardCache, excluded: Sequence[Span]) -> Corpus:
         """Tokenize the text, unless the cache has its tokens."""
         text = self.text
+        if excluded:
+            found = list(text.warnings)
+            kept = _remove_copies(text.train, list(excluded), found, may_remove=True)
+            text = replace(text, train=kept, warnings=tuple(dict.fromkeys(found)))
         train, trained = cached_tokens(text.train, tokenizer, separator_id)
         validation, held_out = cached_tokens(text.validation, tokenizer, separator_id)
         warnings = (*text.warnings, *lossy_tokens_warnings(trained.tokens, trained.unknown))
@@ -218,9 +230,5 @@ def _remove_copies(train: list[Span], validation: list[Span], warnings: list[str
     if removed and may_remove and removed < span_bytes(rest):
         warnings.append(f"Skipped {format_bytes(removed)} of training text that repeats validation text.")
         return rest
-    if fraction > NOTABLE_COPIES:
-        warnings.append(
-            f"{fraction:.0%} of the validation text also occurs in the training text, so the validation loss will be "
-            "too low. Remove the duplicates, or set data.validation_path to other text."
-        )
+    warnings += copies_warnings(fraction)
     return train
