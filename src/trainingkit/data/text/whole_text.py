@@ -8,7 +8,7 @@ from dataclasses import dataclass, replace
 from functools import cached_property
 from itertools import compress
 from pathlib import Path
-from typing import Any, Protocol, Self
+from typing import Any, ClassVar, Protocol, Self
 
 from trainingkit.core.errors import DataError
 from trainingkit.core.units import format_bytes, format_count, format_plural
@@ -37,6 +37,7 @@ from trainingkit.data.text.token_cache import cached_tokens
 class CorpusSettings(Protocol):
     """The settings of one source, as `kind = "corpus"` defines them."""
 
+    IS_HELD_OUT: ClassVar[bool]
     path: str
     validation_path: str | None
     validation_share: float | None
