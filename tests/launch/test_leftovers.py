@@ -160,7 +160,7 @@ def test_every_path_of_a_run_folder_is_known(run):
     leftovers = begin_join(run)
     for name, member in vars(RunFolder).items():
         if isinstance(member, property) and not (path := getattr(run, name)).exists():
-            is_folder = name.endswith("_folder") or name in ("journal", "best_checkpoint")
+            is_folder = name.endswith("_folder") or name in ("journal", "best_checkpoint", "outbox", "phase_start")
             path.mkdir() if is_folder else write(path)
     for path in (run.metrics(3), run.log(3), run.timeline(3), run.outcome(3)):
         write(path)

@@ -142,7 +142,7 @@ def cut_verdict(model):
         return "refused"
 
 
-VERDICTS = {"llama": False, "qwen3_moe": False, "gpt2": False, "gemma4_text": "refused", "falcon_h1": "refused"}
+VERDICTS = {"llama": False, "qwen3_moe": False, "gpt2": False, "gemma4_text": "refused", "falcon_h1": False}
 
 
 @pytest.mark.parametrize("family", [pytest.param(f, marks=() if f in VERDICTS else pytest.mark.slow) for f in FAMILIES])
