@@ -263,7 +263,8 @@ def parallelize(model: Llama, job: Job, mesh: DeviceMesh) -> nn.Module:
         if mesh.size() == 1 or not job.exchanges:
             return model
         replicated = DistributedDataParallel(model, gradient_as_bucket_view=True)
-        replicated.register_comm_hook(None, bf16_compress_hook)
+        # DDP refuses this hook by its name without NCCL, although Gloo can sum bf16.
+        replicated.register_comm_hook(None, lambda group, bucket: bf16_compress_hook(group, bucket))
         return replicated
     policy = MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.float32, cast_forward_inputs=False)
     fully_shard(model.embed_tokens, mesh=mesh["data"], mp_policy=policy).set_unshard_in_backward(False)
