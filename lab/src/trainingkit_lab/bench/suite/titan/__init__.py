@@ -55,6 +55,8 @@ class TitanSettings(CachedSettings):
     """The layouts of the part steps: shard, tensor, and shard-tensor, which also checkpoints. Default: all."""
     rounds: int = Field(default=5, ge=1, le=100)
     """Turns of each contender in each layout. An interval needs five."""
+    candidates: int = Field(default=len(slow_link.RATES), ge=1, le=len(slow_link.RATES))
+    """How many of the loop's optimizers and rates to try. Each takes a whole run."""
     scale: Annotated[str, one_of(WORKLOADS)] = "full"
     """The model: full, or tiny to try the benchmark."""
     folder: Path | None = None
@@ -89,9 +91,10 @@ def measure(settings: TitanSettings, context: Context) -> Measured:
                 context.store.stamp(name, inputs.digest)
         if {"tune", "link"} & set(settings.parts):
             context.show(Status("Tuning the plain loop"))
+            candidates = slow_link.RATES[: settings.candidates]
             with ThreadPoolExecutor(len(os.sched_getaffinity(0))) as pool:
-                curves = pool.map(lambda rates: slow_link.cached_curve(context.store, inputs, rates), slow_link.RATES)
-                measured.curves = dict(zip(slow_link.RATES, curves, strict=True))
+                curves = pool.map(lambda rates: slow_link.cached_curve(context.store, inputs, rates), candidates)
+                measured.curves = dict(zip(candidates, curves, strict=True))
         if "link" in settings.parts:
             measured.race = slow_link.race(inputs, folder, measured.curves, context.show)
             context.store.stamp("link", inputs.digest)

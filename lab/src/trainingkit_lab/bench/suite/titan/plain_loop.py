@@ -264,7 +264,7 @@ def parallelize(model: Llama, job: Job, mesh: DeviceMesh) -> nn.Module:
             return model
         replicated = DistributedDataParallel(model, gradient_as_bucket_view=True)
         # DDP refuses this hook by its name without NCCL, although Gloo can sum bf16.
-        replicated.register_comm_hook(None, lambda group, bucket: bf16_compress_hook(group, bucket))
+        replicated.register_comm_hook(None, lambda group, bucket: bf16_compress_hook(group, bucket))  # noqa: PLW0108
         return replicated
     policy = MixedPrecisionPolicy(param_dtype=torch.bfloat16, reduce_dtype=torch.float32, cast_forward_inputs=False)
     fully_shard(model.embed_tokens, mesh=mesh["data"], mp_policy=policy).set_unshard_in_backward(False)

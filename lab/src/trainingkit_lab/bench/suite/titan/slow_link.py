@@ -33,8 +33,8 @@ TCP_PAYLOAD = 0.956
 """The share of a netlab link's rate that is left after headers."""
 UNTIMED_STEPS = 2
 """The first step compiles, and the second rebuilds DDP's buckets."""
-TIMED_STEPS = 6
-BUDGETS = (1.4, 1.7, 2.0)
+TIMED_STEPS = 5
+BUDGETS = (1.6, 2.0)
 """The recipe's steps as multiples of the loop's. A schedule depends on its length, so each is a run of its own."""
 DEADLINE_S = 3600.0
 NO_PAGE_FAULTS = {"MALLOC_MMAP_MAX_": "0"}
@@ -58,10 +58,10 @@ class Rates:
 
 RATES = (
     Rates(0.007, muon_lr=0.01),
+    Rates(0.003),
     Rates(0.0035, muon_lr=0.01),
     Rates(0.007, muon_lr=0.02),
-    Rates(0.002),
-    Rates(0.004),
+    Rates(0.0015),
 )
 """The candidates, each of which trains for the whole length."""
 
