@@ -93,6 +93,19 @@ def test_a_batch_that_the_ranks_do_not_divide_has_each_of_its_samples_once(
         assert all(1 <= len(batch) <= size for batches in weighted for batch in batches)
 
 
+def test_ranks_without_a_sample_take_a_filler(tmp_path: Path) -> None:
+    recipe = make_recipe(tmp_path, SHARD | {"batch.global": 3})
+    loaders: list[Any] = [ReplicaLoader(Words(), recipe, rank=rank, world_size=8) for rank in range(8)]
+    whole = Loader(Words(), 3, recipe.run.seed, threads=0)
+    assert not any(loader.shares_vary for loader in loaders)
+    for _ in range(2):
+        steps = [next(loader) for loader in loaders]
+        batches = [rows_of(step.micro_batches) for step in steps]
+        assert [step.has_filler for step in steps] == [False] * 3 + [True] * 5
+        assert batches[:3] == [[[row]] for row in next(whole)["input_ids"].tolist()]
+        assert all(filler in batches[:3] for filler in batches[3:])
+
+
 def test_the_global_batch_survives_a_change_of_replicas(tmp_path: Path) -> None:
     loader: Any = ReplicaLoader(Words(), make_recipe(tmp_path, SHARD | {"batch.global": 24}), rank=3, world_size=4)
     ReplicaShares(loader, 2).deal((8, 4))
@@ -186,6 +199,8 @@ def test_fixed_shares_match_one_process(
         pytest.param(4, PIPELINE | SHARD | {"batch.global": 7}, id="pipeline-shard"),
         pytest.param(4, PIPELINE | {"batch.global": 11, "balance": "off"}, id="pipeline-replicas"),
         pytest.param(4, TENSOR | {"batch.global": 11, "balance": [1, 4]}, id="tensor-shares"),
+        pytest.param(4, SHARD | {"batch.global": 1, "balance": "auto"}, id="idle-replica"),
+        pytest.param(4, PIPELINE | {"batch.global": 1}, id="idle-pipeline"),
     ],
 )
 def test_a_batch_that_the_layout_does_not_divide_matches_one_process(
@@ -193,6 +208,13 @@ def test_a_batch_that_the_layout_does_not_divide_matches_one_process(
 ) -> None:
     pool.run(train, ranks, str(tmp_path / "run"), write_recipe(tmp_path, settings))
     assert update_error(tmp_path / "run", settings["batch.global"], 3) < 1e-3
+
+
+@long
+def test_a_replica_without_samples_does_not_dilute_a_compressed_mean(pool: Pool, tmp_path: Path) -> None:
+    settings = SHARD | {"batch.global": 2, "sync.codec": "all|int8"}
+    pool.run(train, 4, str(tmp_path / "run"), write_recipe(tmp_path, settings))
+    assert update_error(tmp_path / "run", 2, 3) < 0.1
 
 
 @pytest.mark.parametrize(

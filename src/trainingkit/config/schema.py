@@ -197,7 +197,7 @@ class Recipe(KitConfig):
             return self.batch.size * self.step.accumulate * replicas
         if wanted % replicas and self.data_section().per_host:
             return self.with_mesh_batches(replicas).samples_per_step(replicas)
-        return max(wanted, replicas) if self.parallel.spreads else wanted  # A rank of a mesh cannot idle.
+        return wanted
 
     @property
     def has_flexible_stages(self) -> bool:

@@ -6,6 +6,7 @@ the same. With equal shares, the micro-batches are those that `Loader` yields on
 
 If the ranks do not divide `batch.global`, the first ones take one more sample each. It joins their micro-batches where
 that leaves their number equal. Otherwise all ranks run another micro-batch, which has no weight on those without one.
+With more ranks than samples, that is the step's only micro-batch.
 """
 
 from __future__ import annotations
@@ -65,7 +66,7 @@ class ReplicaLoader(Loader):
     ) -> None:
         section = recipe.batch
         self.remainder = 0
-        self.shares_vary = shares_vary
+        self._may_vary = shares_vary
         super().__init__(source, 1, recipe.run.seed, rank, world_size, threads=section.threads, depth=section.depth)
         self._recipe = recipe
         self._pipeline = model if isinstance(model, Pipeline) else None
@@ -81,6 +82,11 @@ class ReplicaLoader(Loader):
             1 if self._pipeline is None else math.gcd(self._pipeline.expect_batches(self._size), self.batch_size)
         )
         super().resize(rank, world_size)
+
+    @property
+    def shares_vary(self) -> bool:
+        """Whether `deal` may be called. With more ranks than samples, there is nothing to move."""
+        return self._may_vary and self.batch_size > 0
 
     @property
     def global_batch(self) -> int:
@@ -131,6 +137,8 @@ class ReplicaLoader(Loader):
 
     def _uneven_offsets(self) -> list[np.ndarray]:
         """Return what `_micro_batch_offsets` does, for a step that equal micro-batches do not add up to."""
+        if self.batch_size == 0:  # A rank without a sample repeats another rank's as the filler.
+            return [np.array([self.rank % self.remainder])]
         count = self.counts[self.rank]
         first = sum(self.counts[: self.rank]) + min(self.rank, self.remainder)
         offsets = first + np.arange(count + (self.rank < self.remainder))

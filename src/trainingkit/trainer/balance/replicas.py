@@ -20,7 +20,10 @@ from trainingkit.trainer.balance.split_policy import SplitChange
 
 BUBBLE = "bubble"
 """The key under which `record_step` receives `PhaseClock.bubble_s` among the phases."""
-EQUAL_SHARES = "All replicas take equally many samples, because of SyncBatchNorm or a loader of the loop's own."
+EQUAL_SHARES = (
+    "The replicas' shares do not follow their speeds, because of SyncBatchNorm, a loader of the loop's own, or a step "
+    "with fewer samples than ranks."
+)
 
 
 class ReplicaBalancer(Dealer):
