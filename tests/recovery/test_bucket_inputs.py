@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 import shutil
 from pathlib import Path
 
@@ -83,7 +84,8 @@ def test_frozen_weights_are_uploaded_once_and_the_best_snapshot_stays(bucket: Bu
         for step in (1, 2, 3):
             tensors = {"model/frozen": frozen, "model/trained": torch.full((4,), float(step))}
             snapshots.save(step, tensors, {}, frozen=["model/frozen"], best_steps=[1], wait=True)
-            assert uploads.finish(step, KeptSteps(1, best=[1]), patience_s=100, is_out_of_time=bool, notify=str) is None
+            kept = KeptSteps(1, best=[1])
+            assert uploads.finish(step, kept, patience_s=100, time_left_s=lambda: math.inf, notify=str) is None
         uploads.close(has_ended=True)
     assert sum(request.method == "PUT" and "frozen" in request.key for request in bucket.requests) == 1
     view = open_run(run_url(run))

@@ -148,12 +148,12 @@ def list_url(path: str | os.PathLike[str], *, field: str) -> dict[str, RemoteFil
     }
 
 
-def upload_file(path: Path, url: str, *, field: str, on_progress: Callable[[], object] = bool) -> None:
-    """Copy a file to a URL, and call `on_progress` after each part."""
+def upload_file(path: Path, url: str, *, field: str, on_progress: Callable[[int], object] = bool) -> None:
+    """Copy a file to a URL. After each part, `on_progress` gets the bytes sent so far, and may raise to abort."""
     from fsspec.callbacks import Callback
 
     storage, key = open_url(url, field=field)
-    callback: Any = Callback(hooks={"progress": lambda _size, sent, **_: sent and on_progress()})
+    callback: Any = Callback(hooks={"progress": lambda _size, sent, **_: sent and on_progress(sent)})
     with storage_errors(url, field=field):
         storage.put_file(str(path), key, callback=callback, chunksize=PART_BYTES)
 

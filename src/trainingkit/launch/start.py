@@ -32,6 +32,7 @@ from trainingkit.config.recipe import (
 )
 from trainingkit.config.saved import with_stored_defaults
 from trainingkit.core import exitcodes, outcome, toml
+from trainingkit.core.bucket_state import BucketState
 from trainingkit.core.errors import TrainingKitError
 from trainingkit.core.files import write_atomic
 from trainingkit.core.folderlock import RELEASE_WAIT_S
@@ -71,7 +72,7 @@ from trainingkit.launch.workers.worker_count import (
     workers_given,
 )
 from trainingkit.launch.workload import RecipeWorkload
-from trainingkit.recovery.bucket import refresh
+from trainingkit.recovery.bucket import refresh, replace_records
 from trainingkit.trainer.memory.sample_length import with_fitting_length
 from trainingkit.trainer.resume_advice import no_snapshot_error
 from trainingkit.trainer.setup.open_data import open_data_once
@@ -200,6 +201,7 @@ def resume_run(run: RunFolder, overrides: Sequence[str], hosts: HostOptions | No
             check_resumed_data(recipe, run)
         rewind_if_extended(run, recipe)
         stored = run.recipe.read_text(encoding="utf-8")
+        earlier_job = BucketState.read(run).job
         began_s = time.time()
         code = exitcodes.DONE
         try:
@@ -210,6 +212,8 @@ def resume_run(run: RunFolder, overrides: Sequence[str], hosts: HostOptions | No
         finally:
             if changes and code == exitcodes.BAD_INPUT:
                 _restore_recipe(run, stored, refused=recipe, changes=changes, began_s=began_s)
+                if place.local_rank == 0:  # The workers may have uploaded the refused recipe.
+                    replace_records(run, earlier_job=earlier_job)
     return code
 
 

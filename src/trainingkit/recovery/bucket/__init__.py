@@ -6,6 +6,7 @@ lets a resume download them. `open_run`, `refresh` and `download_snapshot` serve
 
 from trainingkit.recovery.bucket.downloading import DamagedInBucket, locate_at_url, locate_in_bucket
 from trainingkit.recovery.bucket.local_copy import download_snapshot, open_run, refresh
+from trainingkit.recovery.bucket.records import replace_records
 from trainingkit.recovery.bucket.retention import KeptSteps
 from trainingkit.recovery.bucket.uploading import Uploads
 
@@ -18,4 +19,5 @@ __all__ = [
     "locate_in_bucket",
     "open_run",
     "refresh",
+    "replace_records",
 ]

@@ -188,14 +188,30 @@ def _read_jobs(
     run_id = local.run if local.run in runs else runs[0]
     jobs = {name: state for name, state in jobs.items() if state.history.run == run_id}
 
-    def precedence(name: str) -> tuple[int, bool, str]:
+    def precedence(name: str) -> tuple[bool, int, bool, str]:
         state = jobs[name]
         newest = next((snapshot for snapshot in snapshots if snapshot.belongs_to(state.history)), None)
         # A job that began after the newest snapshot has resumed from it, perhaps with other settings.
         continues_newest = newest is None or newest.job == name or state.started_s > newest.manifest.time_s
-        return len(state.history.rollbacks), continues_newest, name
+        return _has_rollback_targets(state.history, snapshots), len(state.history.rollbacks), continues_newest, name
 
     return {name: jobs[name] for name in sorted(jobs, key=precedence, reverse=True)}
+
+
+def _has_rollback_targets(history: History, snapshots: Sequence[StoredSnapshot]) -> bool:
+    """Return whether each rollback that undoes a snapshot leaves its target, or a snapshot that was taken since.
+
+    A job reports a rollback at once, but its machines may be lost before they have uploaded the target.
+    """
+    before = [snapshot for snapshot in snapshots if snapshot.run == history.run]
+    for count, point in enumerate(history.rollbacks, start=1):
+        so_far = History(history.run, history.rollbacks[:count])
+        after = [snapshot for snapshot in before if snapshot.belongs_to(so_far)]
+        has_target = any(each.step == point.snapshot_step or each.rollbacks >= count for each in after)
+        if len(after) < len(before) and not has_target:
+            return False
+        before = after
+    return True
 
 
 def _download_newest_records(

@@ -5,7 +5,7 @@
     snapshots/UPLOAD/documents.zip   its JSON files
     frozen/CRC-NAME                  frozen weights, which all snapshots share
     jobs/JOB/state.json              whether the job is alive, and the run's ID and rollbacks
-    jobs/JOB/*.zip                   the recipe, the records and the tokenizer
+    jobs/JOB/*.zip                   the recipe (twice), the records and the tokenizer
 
 UPLOAD is `step-N-JOB-RANDOM`. No key is written by two jobs, except those of frozen weights, which name their contents.
 """
@@ -137,7 +137,7 @@ class RemoteRun:
         with storage_errors(self.url, field=FIELD):
             storage.pipe_file(f"{root}/{key}", content)
 
-    def upload(self, path: Path, key: str, on_progress: Callable[[], object]) -> None:
+    def upload(self, path: Path, key: str, on_progress: Callable[[int], object]) -> None:
         """Copy a file to the bucket."""
         upload_file(path, f"{self.url}/{key}", field=FIELD, on_progress=on_progress)
 

@@ -11,16 +11,19 @@ import time
 from collections.abc import Collection
 from pathlib import Path
 
+from trainingkit.core.bucket_state import BucketState, run_url
 from trainingkit.core.errors import TrainingKitError
 from trainingkit.core.files import write_atomic
 from trainingkit.core.logging import LOG
 from trainingkit.core.run_files import Stamp, has_own_name, list_files
 from trainingkit.core.runfolder import RunFolder, list_ranks
-from trainingkit.recovery.bucket.objects import JobState, RemoteRun, unzip, zip_files
+from trainingkit.recovery.bucket.objects import DamagedInBucket, JobState, RemoteRun, unzip, zip_files
 from trainingkit.recovery.journal.rollback import read_history
 
 RECORDS, PREPROCESSING = "records.zip", "preprocessing.zip"
 """The tokenizer has its own archive, because it does not change and `status` does not need it."""
+SETTINGS = "settings.zip"
+"""A second copy of the small files, without which no snapshot can be resumed."""
 REPORT_EVERY_S = 60.0
 SILENT_S = 600.0
 """A job that has not reported for this long counts as ended."""
@@ -38,8 +41,12 @@ def _is_record(name: str) -> bool:
     return _RECORD_NAME.fullmatch(name) is not None and has_own_name(name) and "/." not in name
 
 
+def _list_settings(run: RunFolder) -> dict[str, Stamp]:
+    return {name: stamp for each in _SMALL_FILES for name, stamp in list_files(run, run.root / each).items()}
+
+
 def _list_records(run: RunFolder) -> dict[str, Stamp]:
-    tops = [run.outcomes_folder, *(run.root / name for name in _SMALL_FILES)]
+    tops = [run.outcomes_folder]
     size = 0
     for rank in list_ranks(run.metrics_folder, ".jsonl"):
         size += run.metrics(rank).stat().st_size
@@ -75,13 +82,19 @@ class Reporter:
         with self._lock:
             if self._is_stopped.is_set() and not has_ended:
                 return
-            archives = {PREPROCESSING: list_files(run, run.root / "preprocessing"), RECORDS: _list_records(run)}
+            history = read_history(run)  # A rollback may follow `stop`, and belongs to the next job.
+            settings = _list_settings(run)
+            archives = {
+                PREPROCESSING: list_files(run, run.root / "preprocessing"),
+                SETTINGS: settings,
+                RECORDS: settings | _list_records(run),
+            }
             for archive, stamps in archives.items():
                 if stamps != self._uploaded.get(archive):
                     content = zip_files({name: run.root / name for name in stamps if _is_record(name)})
                     self._remote.write(f"jobs/{self.job}/{archive}", content)
                     self._uploaded[archive] = stamps
-            self._remote.write_job(self.job, JobState(read_history(run), self.started_s, time.time(), has_ended))
+            self._remote.write_job(self.job, JobState(history, self.started_s, time.time(), has_ended))
 
     def _report_periodically(self) -> None:
         while True:
@@ -96,13 +109,34 @@ class Reporter:
                 return
 
 
+def replace_records(run: RunFolder, *, earlier_job: str) -> None:
+    """Upload the records of the folder's latest job again, after its end. Do nothing if that is still `earlier_job`."""
+    state = BucketState.read(run)
+    if state.job == earlier_job or not state.commits or (url := run_url(run)) is None:
+        return
+    try:
+        Reporter(run, RemoteRun(url), state.job).report(has_ended=True)
+    except (TrainingKitError, OSError) as error:
+        LOG.warning("The recipe in the bucket may differ from the local one: %s", error)
+
+
 def download_records(remote: RemoteRun, job: str, run: RunFolder, archives: Collection[str]) -> None:
     """Replace the folder's records with those of a job. Raise DamagedInBucket before anything has changed."""
-    files: dict[Path, bytes] = {}
-    for archive in archives:
+
+    def read(archive: str) -> dict[Path, bytes]:
         key = f"jobs/{job}/{archive}"
         entries = unzip(remote.read(key), key, owner=job)
-        files |= {run.root / name: content for name, content in entries if _is_record(name)}
+        return {run.root / name: content for name, content in entries if _is_record(name)}
+
+    files: dict[Path, bytes] = {}
+    for archive in archives:
+        try:
+            files |= read(archive)
+        except DamagedInBucket as error:
+            if archive != RECORDS:
+                raise
+            files |= read(SETTINGS)
+            LOG.warning("The metrics in the bucket are not used: %s", error.problem)
     for path in (run.skips, *run.outcomes_folder.glob("rank-*.json")):
         if RECORDS in archives and path not in files:
             path.unlink(missing_ok=True)

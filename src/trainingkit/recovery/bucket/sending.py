@@ -10,6 +10,7 @@ import threading
 import time
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from trainingkit.core.errors import TrainingKitError
@@ -59,6 +60,7 @@ class Sender:
         on_problem: Receives the reason for a delay, and "" once it has passed.
 
     Attributes:
+        step: The step of the first upload.
         is_sending: Whether the committer may have to wait for some of this rank's files.
         others_are_done: Set by the owner once no rank is sending. A file that is still missing then will never come.
         progressed_s: The monotonic time of the latest progress.
@@ -71,10 +73,14 @@ class Sender:
         publish: Callable[[StoredSnapshot], None],
         on_problem: Callable[[str], object],
     ) -> None:
+        self.step = uploads[0].step
         self.is_sending = True
         self.others_are_done = False
         self.progressed_s = time.monotonic()
         self.problem = ""
+        self._began_s = time.monotonic()
+        self._sent_s = self._began_s
+        self._sent_bytes: dict[str, int] = {}
         self._remote = remote
         self._uploads = uploads
         self._publish = publish
@@ -88,8 +94,17 @@ class Sender:
         self._thread.join(wait_s)
         return self._thread.is_alive()
 
+    def estimate_upload_s(self) -> float:
+        """Return how long this rank's part of a whole snapshot takes at the rate so far, or a lower bound for that."""
+        size = sum(record.bytes for record in self._uploads[0].files.values())
+        if not size:
+            return 0.0
+        if sent := sum(self._sent_bytes.copy().values()):
+            return (self._sent_s - self._began_s) * size / sent
+        return time.monotonic() - self._began_s if self.is_sending else 0.0
+
     def cancel(self) -> None:
-        """End the thread after its current requests. The uploads that have no manifest yet never get one."""
+        """End the thread after its current requests or parts. The uploads that have no manifest yet never get one."""
         self._is_cancelled.set()
 
     def _run(self) -> None:
@@ -113,7 +128,7 @@ class Sender:
             record = upload.files[name]
             key = file_key(upload.name, name, record)
             if not (name.startswith(FROZEN) and self._remote.size(key) == record.bytes):
-                self._remote.upload(upload.folder / name, key, self._note_progress)
+                self._remote.upload(upload.folder / name, key, partial(self._note_part, key))
             failpoint("upload.file", upload.step)
 
         for_each(upload.files, lambda name: self._persist(lambda: send(name)))
@@ -153,6 +168,8 @@ class Sender:
             try:
                 request()
             except (TrainingKitError, OSError) as error:
+                if self._is_cancelled.is_set():
+                    break
                 LOG.info("an upload is repeated: %s", error)
                 is_ours = isinstance(error, TrainingKitError)
                 self._set_problem(f"{error.problem} Found: {error.found}." if is_ours else f"{error}.")
@@ -168,6 +185,13 @@ class Sender:
         """Wait, and return the length of the next pause."""
         self._is_cancelled.wait(seconds)
         return min(1.5 * seconds, MAX_PAUSE_S)
+
+    def _note_part(self, key: str, sent_bytes: int) -> None:
+        if self._is_cancelled.is_set():  # The rest of a large file would delay the next upload.
+            raise _Cancelled
+        self._sent_s = time.monotonic()
+        self._sent_bytes[key] = sent_bytes
+        self._note_progress()
 
     def _note_progress(self) -> None:
         self.progressed_s = time.monotonic()

@@ -34,6 +34,8 @@ from trainingkit.recovery.writing import SnapshotTarget
 WARN_EVERY_S = 600.0
 LAST_REPORT_S = 10.0
 """How long the end of a job waits for its last records, which only `status` and `report` need."""
+ESTIMATE_MARGIN = 1.25
+"""The factor by which the last upload may take longer than the running one suggests."""
 _DOING = "uploading a snapshot"
 
 
@@ -153,13 +155,14 @@ class Uploads:
         kept: KeptSteps,
         *,
         patience_s: float,
-        is_out_of_time: Callable[[], bool],
+        time_left_s: Callable[[], float],
         notify: Callable[[str], None],
     ) -> StorageError | None:
         """Wait until the bucket has the last snapshot, which is on disk. All ranks must call this.
 
         Args:
             patience_s: How long to wait while no rank makes progress.
+            time_left_s: Returns the seconds until this rank must give up, which are infinite before a signal.
             notify: Shows a message at once.
 
         Returns:
@@ -168,7 +171,8 @@ class Uploads:
         if (access := self.agree()) is None:
             return None
         notify(f"Uploading step {step} to {access.url}.")
-        wait = partial(self._wait, patience_s, is_out_of_time)
+        self._make_way_for(step, time_left_s())
+        wait = partial(self._wait, patience_s, time_left_s)
         if is_done := wait():
             self.after_save(step, kept)
             is_done = wait()
@@ -276,14 +280,28 @@ class Uploads:
             self._warned_s = time.monotonic()
             self._notify("upload", f"{text} {self._summarize(states).describe(self._access.url)}")
 
-    def _wait(self, patience_s: float, is_out_of_time: Callable[[], bool]) -> bool:
+    def _make_way_for(self, step: int, left_s: float) -> None:
+        """Cancel an older upload if time is limited, but suffices for that of `step`. All ranks must call this.
+
+        If it does not suffice, the older snapshot is the newest that can still become safe.
+        """
+        sender = self._sender
+        needed_s = 0.0
+        if sender is not None:
+            needed_s = math.inf if sender.step == step else ESTIMATE_MARGIN * sender.estimate_upload_s()
+        times = on_all_ranks(self._target.group, lambda: (needed_s, left_s), doing=_DOING)
+        all_needed_s, all_left_s = zip(*times, strict=True)
+        if max(all_needed_s) < min(all_left_s) < math.inf:
+            self.cancel_uploads()
+
+    def _wait(self, patience_s: float, time_left_s: Callable[[], float]) -> bool:
         """Return True once no rank is uploading, or False if the time is up."""
         sender = self._sender
         anywhere = partial(any_rank, self._target.group, doing=_DOING)
         began_s = time.monotonic()
         while anywhere(sender is not None and sender.is_busy(wait_s=0.2)):
             is_recent = sender is not None and time.monotonic() - max(began_s, sender.progressed_s) < patience_s
-            if anywhere(is_out_of_time()) or not anywhere(is_recent):
+            if anywhere(time_left_s() < 0) or not anywhere(is_recent):
                 return False
             if not anywhere(sender is not None and sender.is_sending) and sender is not None:
                 sender.others_are_done = True

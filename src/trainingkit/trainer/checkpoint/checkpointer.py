@@ -273,16 +273,14 @@ class Checkpointer:
         pinned = [step for step, loss in self._improvements if loss == math.inf]
         return KeptSteps(self._config.snapshot.keep, best, self._stable_step, pinned)
 
-    def upload_last(self, is_out_of_time: Callable[[], bool], notify: Callable[[str], None]) -> StorageError | None:
+    def upload_last(self, time_left_s: Callable[[], float], notify: Callable[[str], None]) -> StorageError | None:
         """Wait until the run's bucket has the last snapshot. All ranks must call this. See `Uploads.finish`."""
         self._wait_for_last()
         if not self.saved_step:
             return None
         kept = self._list_kept_steps()
         patience_s = self._config.sync.timeout_s
-        return self.uploads.finish(
-            self.saved_step, kept, patience_s=patience_s, is_out_of_time=is_out_of_time, notify=notify
-        )
+        return self.uploads.finish(self.saved_step, kept, patience_s=patience_s, time_left_s=time_left_s, notify=notify)
 
     def save_only_copy(self, step: int, extra: dict[str, Any], notify: Callable[[str], None]) -> None:
         """Take the snapshot with which the run ends, and repeat it until a disk has room. All ranks must call this.

@@ -406,6 +406,8 @@ class Loop:
             runtime.weights.leave_shared_weights()
         failpoint("end.saved")
         if rolls_back:
+            # This job's records stay those from before the rollback, in case its target never reaches the bucket.
+            runtime.checkpointer.uploads.close(has_ended=False)
             runtime.rollback.execute()
         events.flush()
         if state.all_done or state.finished_early:
@@ -446,11 +448,11 @@ class Loop:
         if self.state.restarting:  # The next loop uploads the snapshot from which it starts.
             return
 
-        def is_out_of_time() -> bool:
-            return time.monotonic() > self.stop.signaled_s + UPLOAD_SHARE_OF_GRACE * self.state.config.run.grace_s
+        def time_left_s() -> float:
+            return self.stop.signaled_s + UPLOAD_SHARE_OF_GRACE * self.state.config.run.grace_s - time.monotonic()
 
         notify = partial(self.events.notify, "upload")
-        if (error := self.runtime.checkpointer.upload_last(is_out_of_time, notify)) is None:
+        if (error := self.runtime.checkpointer.upload_last(time_left_s, notify)) is None:
             return
         if must_succeed:
             raise error

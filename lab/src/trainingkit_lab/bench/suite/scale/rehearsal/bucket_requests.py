@@ -73,7 +73,7 @@ class CountingRun(RemoteRun):
         self._contents[key] = content
         self._sizes[key] = len(content)
 
-    def upload(self, path: Path, key: str, on_progress: Callable[[], object]) -> None:
+    def upload(self, path: Path, key: str, on_progress: Callable[[int], object]) -> None:
         """Store the size of a tensor file."""
         size = self._sizes[key] = self._files[path.name].bytes
         self.requests.append(1 if size < 2 * PART_BYTES else 2 + math.ceil(size / PART_BYTES))
