@@ -124,7 +124,7 @@ def render() -> str:
             PARTLY,
             f"Against [a loop in torchtitan's manner](speed.md#against-a-loop-in-torchtitans-manner), a step took "
             f"{_figure('titan-steps', 'step_ratio', '.2f')} times as long. On a slow link, we passed its loss "
-            f"{_figure('titan-link', 'sooner', '.2f')} times as soon.",
+            f"{_figure('titan-link', 'sooner', '.2f')} times as soon, but its rates were not tuned.",
         ),
         (
             "82% less energy",
