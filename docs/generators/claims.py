@@ -120,13 +120,6 @@ def render() -> str:
             "One host costs less still.",
         ),
         (
-            "As fast as a hand-tuned loop, and 2.5x on a slow link",
-            PARTLY,
-            f"Against [a loop in torchtitan's manner](speed.md#against-a-loop-in-torchtitans-manner), a step took "
-            f"{_figure('titan-steps', 'step_ratio', '.2f')} times as long. On a slow link, we passed its loss "
-            f"{_figure('titan-link', 'sooner', '.2f')} times as soon, but its rates were not tuned.",
-        ),
-        (
             "82% less energy",
             UNMEASURED,
             "Our virtual machines have no energy counters.",
