@@ -193,7 +193,7 @@ def limits(answer: Answer, target_tokens: float | None) -> list[str]:
     text = [
         f"At 100 % of the data sheet's peak ({gpu.peak_rate(precision) / 1e12:.0f} TFLOP/s), {devices:,} x "
         f"{gpu.name} process {_abbreviate_number(headline_tokens)} {unit} in {HEADLINE_HOURS:.0f} hours. "
-        "This is a hard upper limit.",
+        "This upper limit ignores the FLOPs of attention.",
         f"The fastest large matmuls reach {gpu.rate(precision) / gpu.peak_rate(precision):.0%} of that peak, and no "
         "prediction exceeds this.",
     ]

@@ -62,7 +62,8 @@ def command_after_training(run: RunFolder) -> str:
     """
     from trainingkit.trainer.setup.open_data import saved_data_info
 
-    recipe, folder = toml.read(run.recipe) if run.recipe.is_file() else {}, shlex.quote(short_path(run.root))
+    recipe = toml.read(run.recipe) if run.recipe.is_file() else {}
+    folder = shlex.quote(own_url(run) or short_path(run.root))  # The local folder may vanish with this machine.
     if advice := _advice_without_all_shards(run):
         return advice
     if recipe.get("model", {}).get("kind") == "python":

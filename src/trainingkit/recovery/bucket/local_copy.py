@@ -50,7 +50,7 @@ def open_run(path: str | os.PathLike[str], *, records_only: bool = False) -> Run
     snapshots, _ = remote.read_snapshots(remote.list_uploads())
     jobs = _read_jobs(remote, remote.list_jobs(), snapshots, History())
     if not jobs:
-        advice = "Check the URL. It is the one that the run was started with."
+        advice = "Give the URL that was the run's --output_dir."
         raise RunFolderError("There is no run at this URL.", field="RUN", found=as_url(path), next_step=advice)
     with _locked(run):
         state = next(iter(jobs.values()))
