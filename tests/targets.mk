@@ -41,7 +41,7 @@ check: $(VENV)/.dev ## check style, import layers, types and the tests affected 
 	  [ -z "$$files" ] || $(BIN)/python -m pytest -m "$(UNMARKED)" --for-seconds 25 $$files
 
 CI_PARTS := test-unmarked test-long test-cover test-gpu test-float8 test-pretrained test-oldest docs test-demo acceptance
-test-ci: ## run the tests that CI adds to `make test`, with the list in tests/ci.txt; 35 minutes
+test-ci: ## run the tests that CI adds to `make test`, with the list in tests/ci.txt; 40 minutes
 	@$(MAKE) --no-print-directory --keep-going --jobs=1 TIER=ci $(CI_PARTS)
 
 # test-long and test-slow together include test-mishaps.

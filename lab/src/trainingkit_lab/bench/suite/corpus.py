@@ -115,7 +115,7 @@ def _first_step(url: str, environment: dict[str, str]) -> dict[str, float]:
     return {"first_step_s": first.time_s - began_s, "peak_mb": peak_bytes / 1e6}
 
 
-def _wait_for_peak(process: subprocess.Popen[bytes]) -> int:
+def _wait_for_peak(process: subprocess.Popen[Any]) -> int:
     """Wait for a process, and return its peak memory. `ru_maxrss` would include that of this process at the fork."""
     peak_bytes = 0
     while process.poll() is None:
