@@ -187,6 +187,40 @@ def test_data_wait_time_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
     loader.close()
 
 
+class Meeting(Numbers):
+    """A source whose samples can be read only by `readers` threads at once."""
+
+    reads_in_parallel = True
+
+    def __init__(self, n: int, readers: int) -> None:
+        super().__init__(n)
+        self._barrier = threading.Barrier(readers, timeout=60)
+
+    def sample(self, index: int) -> dict[str, np.ndarray]:
+        self._barrier.wait()
+        return super().sample(index)
+
+
+@pytest.mark.parametrize("threads", [4, "auto"])
+def test_readers_divide_a_single_batch(threads, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("trainingkit.data.batch.usable_cores", lambda: 4)
+    loader = Loader(Meeting(40, readers=4), 8, seed=1, threads=threads, depth=1)
+    assert take_batches(loader, 3) == take_batches(Loader(Numbers(40), 8, seed=1, threads=0), 3)
+    assert loader.readers == 4
+    assert wait_until(lambda: loader.source.read == 32)
+    loader.close()
+
+
+def test_auto_gives_a_source_that_may_not_be_thread_safe_one_reader(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("trainingkit.data.batch.usable_cores", lambda: 4)
+    monkeypatch.setattr("trainingkit.data.prefetch.WAIT_PER_READER_S", 0.0)
+    monkeypatch.setattr("trainingkit.data.prefetch.MIN_DIVIDED_S", 0.0)
+    loader = Loader(Numbers(40), 8, seed=1, threads="auto")
+    take_batches(loader, 5)
+    assert loader.readers == 1
+    loader.close()
+
+
 def test_unreferenced_loader_is_collected_and_stops_its_threads() -> None:
     loader = Loader(Numbers(40), 2, seed=1)
     next(loader)

@@ -18,6 +18,8 @@ INTENDED: dict[str, str] = {
     "commands / trainingkit advise / --workers": "advise times no workers, so it also forecasts recipes for GPUs",
     "commands / trainingkit advise / --lab": "advise times no workers, so it also forecasts recipes for GPUs",
     "commands / trainingkit advise / --time-codecs": "it timed only a CPU, which the lab's `bench codec` does",
+    "recipe / batch / threads / choices": "every number still works, beside 'auto'",
+    "recipe / batch / threads / default": "images get as many readers as training needs, with the same results",
     "recipe / data kind=corpus / path / default": "it is no longer required, because `data.sources` can replace it",
     "recipe / data kind=hf / seq_len / default": "rows stay whole; running text still has windows of 256",
     "recipe / data kind=text / seq_len / default": "rows stay whole; running text still has windows of 256",

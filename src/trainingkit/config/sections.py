@@ -13,6 +13,7 @@ from typing import Any, Literal
 from pydantic import (
     Field,
     NonNegativeInt,
+    PositiveInt,
     SerializerFunctionWrapHandler,
     create_model,
     field_validator,
@@ -189,7 +190,11 @@ class BatchSection(GlobalBatchSection):
         description="how a transformers model skips padding: 'auto' packs a micro-batch into one row if that is "
         "exact for the model, and otherwise tries 'sort', which runs samples of similar length together",
     )
-    threads: int = Field(default=1, ge=1, description="background threads that read samples")
+    threads: PositiveInt | Literal["auto"] = Field(
+        default="auto",
+        description="background threads that divide a batch's samples among them; 'auto': one, and for images more "
+        "while training has to wait, up to one per core",
+    )
     depth: int = Field(default=4, ge=1, description="batches read ahead")
 
     @property

@@ -6,16 +6,22 @@ source, which is divided among the ranks.
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field
+from functools import partial
 
 import numpy as np
 import torch
 
+from trainingkit.cluster.machine import usable_cores
 from trainingkit.core.errors import DataError, TrainingKitError
 from trainingkit.data.contract import Padding, Sample, Source
 
 Batch = dict[str, torch.Tensor]
+Divide = Callable[[Callable[[int], Sample], int], list[Sample]]
+"""`divide(read, count)` returns `read(0)`, ..., `read(count - 1)`, which it may compute in several threads."""
+MAX_READERS = 32
 VALUES_PER_TOKEN, MIN_SAMPLE_LENGTH = 768, 8
 """Other data than text is measured in patches of 16 x 16 RGB pixels, so that one limit on tokens serves all kinds."""
 
@@ -53,15 +59,37 @@ def collate(samples: Sequence[dict[str, np.ndarray]], padding: Padding | None = 
     return {name: _stack_arrays(name, [sample[name] for sample in samples]) for name in first}
 
 
-def gather(source: Source, indices: np.ndarray, position: int = 0) -> Batch:
+def read_in_turn(read: Callable[[int], Sample], count: int) -> list[Sample]:
+    """Implement `Divide` in the calling thread."""
+    return [read(place) for place in range(count)]
+
+
+def most_readers(source: Source) -> int:
+    """Return the number of threads that may read a source at once, unless the user has chosen it."""
+    # A user's dataset may share a file handle or a random number generator between its samples.
+    return min(usable_cores(), MAX_READERS) if getattr(source, "reads_in_parallel", False) else 1
+
+
+def gather(source: Source, indices: np.ndarray, position: int = 0, divide: Divide = read_in_turn) -> Batch:
     """Read and collate samples. `position`, the number of samples already consumed, determines their epoch."""
-    return collate_for(source, read_samples(source, indices, range(position, position + len(indices))))
+    return collate_for(source, read_samples(source, indices, range(position, position + len(indices)), divide))
 
 
-def read_samples(source: Source, indices: np.ndarray, positions: Sequence[int]) -> list[Sample]:
+def read_samples(
+    source: Source, indices: np.ndarray, positions: Sequence[int], divide: Divide = read_in_turn
+) -> list[Sample]:
     """Read samples. A sample's position in the run's sample order determines its epoch."""
     size = len(source)
-    return [_read_sample(source, int(index), at // size) for index, at in zip(indices, positions, strict=True)]
+    return divide(lambda place: _read_sample(source, int(indices[place]), positions[place] // size), len(indices))
+
+
+def read_eval_samples(source: Source, indices: np.ndarray) -> list[Sample]:
+    """Read samples as in the first epoch. The model waits meanwhile, so this uses all cores that it can."""
+    readers = min(most_readers(source), len(indices))
+    if readers < 2:
+        return read_samples(source, indices, [0] * len(indices))
+    with ThreadPoolExecutor(readers) as pool:
+        return list(pool.map(partial(_read_sample, source), indices.tolist()))
 
 
 def collate_for(source: Source, samples: Sequence[Sample]) -> Batch:
@@ -96,7 +124,7 @@ def eval_batches(
     indices = select_indices(len(source), limit)[rank::world_size]
     for start in range(0, len(indices), batch_size):
         part = indices[start : start + batch_size]
-        samples = read_samples(source, part, range(len(part)))
+        samples = read_eval_samples(source, part)
         size = max(1, max_tokens // max(map(sample_length, samples))) if max_tokens else batch_size
         yield from (collate_for(source, samples[first : first + size]) for first in range(0, len(samples), size))
 

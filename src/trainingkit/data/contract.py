@@ -30,6 +30,7 @@ class Source(Protocol):
     the training loader then calls instead of `sample`. If its samples differ in length, a cheap and deterministic
     `sample_size(index)` that returns (tokens, labeled tokens) lets `batch.global` deal them by length. A `Mixture`
     also has its own `sample_order(seed)`, and may have an `excerpt` that the trials before training read instead.
+    A true `reads_in_parallel` says that reading mostly releases the GIL, so that more threads are worth starting.
     """
 
     def __len__(self) -> int:

@@ -7,23 +7,19 @@ as consumed only once they are delivered. `HostLoader` serves `data.per_host`, w
 
 from __future__ import annotations
 
-import threading
 import time
-import weakref
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, field
-from typing import Any, Generic, TypeVar
+from typing import Any, Literal, TypeVar
 
 import numpy as np
 
 from trainingkit.core.errors import ConfigError, DataError
-from trainingkit.data.batch import Batch, gather
+from trainingkit.data.batch import Batch, Divide, gather, most_readers
 from trainingkit.data.contract import Source
 from trainingkit.data.mixture import sample_order
+from trainingkit.data.prefetch import Prefetcher
 
 T = TypeVar("T")
-MAX_CLOSING_S = 5.0
-"""A thread may wait for a remote shard through an outage, which must not keep a stopping run from saving."""
 
 
 class Loader:
@@ -34,12 +30,14 @@ class Loader:
         batch_size: Samples per batch on this rank.
         seed: The shuffling seed, which must be the same on all ranks.
         rank, world_size: This process's data-parallel rank, and the number of such ranks.
-        threads: The number of prefetch threads. With 0, `next` reads the batch itself.
+        threads: The number of threads that divide a batch's samples among them. With 0, `next` reads the batch itself.
+            "auto" starts with one, and adds more while `next` has to wait for a source that `reads_in_parallel`.
         depth: The maximum number of prefetched batches.
         shuffle: If False, every epoch uses the source's order.
 
     Attributes:
         counts: The batch size of each rank. They are equal until `deal` is called.
+        readers: The number of threads in use.
         waited_s: Seconds that the last `next` waited for data.
         any_world_size: Marks the saved state as loadable with any number of ranks.
 
@@ -58,13 +56,14 @@ class Loader:
         rank: int = 0,
         world_size: int = 1,
         *,
-        threads: int = 2,
+        threads: int | Literal["auto"] = 2,
         depth: int = 4,
         shuffle: bool = True,
     ) -> None:
         _require_at_least("batch_size", batch_size, 1)
         _require_at_least("world_size", world_size, 1)
-        _require_at_least("threads", threads, 0)
+        self.readers = 1 if threads == "auto" else threads
+        _require_at_least("threads", self.readers, 0)
         _require_at_least("depth", depth, 1)
         if not 0 <= rank < world_size:
             raise ConfigError(
@@ -78,7 +77,7 @@ class Loader:
         self.batch_size = batch_size
         self.rank = rank
         self.world_size = world_size
-        self.threads = threads
+        self._most_readers = most_readers(source) if threads == "auto" else threads
         self.depth = depth
         self.shuffle = shuffle
         self.order = sample_order(source, seed)
@@ -97,6 +96,7 @@ class Loader:
             self._prefetcher = self._start_prefetcher()
         batch = self._prefetcher.next_item()
         self.waited_s = time.perf_counter() - began
+        self.readers = len(self._prefetcher.threads)
         self._samples += self.global_batch
         return batch
 
@@ -178,15 +178,21 @@ class Loader:
         first = self._samples + sum(self.counts[: self.rank])
         stride, count = self.global_batch, self.counts[self.rank]
 
-        def fetch(number: int) -> Batch:  # It must not reference the loader, which can thus be garbage-collected.
+        def fetch(number: int, divide: Divide) -> Batch:
             if not count:
                 return {}
             position = first + number * stride
             order.read_ahead(position, position + count - 1)
             indices = order.indices(position, count) if shuffle else np.arange(position, position + count) % order.n
-            return gather(source, indices, position)
+            return gather(source, indices, position, divide)
 
-        return Prefetcher(fetch, threads=self.threads, depth=self.depth)
+        return self._prefetch(fetch, self.depth)
+
+    def _prefetch(self, fetch: Callable[[int, Divide], T], depth: int) -> Prefetcher[T]:
+        """Start the readers. `fetch` must not reference the loader, which can thus be garbage-collected."""
+        if self._most_readers > 1:  # The others need a next batch while one of them collates.
+            depth = max(depth, min(self.depth, 2))
+        return Prefetcher(fetch, threads=self.readers, depth=depth, max_threads=self._most_readers)
 
 
 class HostLoader(Loader):
@@ -228,12 +234,12 @@ class HostLoader(Loader):
         first, stride = self._host_samples_consumed() + self._local_rank * size, self._local_world_size * size
         order = self.order.in_steps(self._host_samples_consumed(), stride)
 
-        def fetch(number: int) -> Batch:
+        def fetch(number: int, divide: Divide) -> Batch:
             position = first + number * stride
             order.read_ahead(position, position + size - 1)
-            return gather(source, order.indices(position, size), position)
+            return gather(source, order.indices(position, size), position, divide)
 
-        return Prefetcher(fetch, threads=self.threads, depth=self.depth)
+        return self._prefetch(fetch, self.depth)
 
 
 def _require_at_least(field: str, value: int, minimum: int) -> None:
@@ -255,94 +261,3 @@ def _data_mismatch_error(name: str, found: Any, expected: Any) -> DataError:
         expected=str(expected),
         next_step="Resume with the data and the seed the run began with, or start a new run.",
     )
-
-
-@dataclass
-class _PrefetchState(Generic[T]):
-    """State shared with the prefetch threads, kept apart from the Prefetcher so that it can be garbage-collected."""
-
-    fetch: Callable[[int], T]
-    depth: int
-    to_start: int = 0
-    to_deliver: int = 0
-    stopped: bool = False
-    ready: dict[int, T] = field(default_factory=dict)
-    failed: dict[int, BaseException] = field(default_factory=dict)
-    changed: threading.Condition = field(default_factory=threading.Condition)
-
-
-class Prefetcher(Generic[T]):
-    """Delivers fetch(0), fetch(1), ... in order, computing them ahead of time in background threads.
-
-    Args:
-        fetch: Computes one item. It is called once per number, from several threads concurrently.
-        threads: The number of threads. With 0, `next_item` computes each item itself.
-        depth: The maximum number of items that are started but not yet taken. It must be at least 1.
-
-    The threads are daemons. They exit on `close`, or when this object is garbage-collected.
-    """
-
-    def __init__(self, fetch: Callable[[int], T], *, threads: int, depth: int) -> None:
-        self._shared: _PrefetchState[T] = _PrefetchState(fetch, depth)
-        self.threads = [
-            threading.Thread(target=_prefetch_loop, args=(self._shared,), name=f"data-{number}", daemon=True)
-            for number in range(threads)
-        ]
-        for thread in self.threads:
-            thread.start()
-        weakref.finalize(self, _stop_prefetching, self._shared)
-
-    def next_item(self) -> T:
-        """Return the next item. If fetching it failed, raise that error now and on every later call."""
-        shared = self._shared
-        if not self.threads:
-            item = shared.fetch(shared.to_deliver)
-            shared.to_deliver += 1
-            return item
-        with shared.changed:
-            assert not shared.stopped, "next_item() after close()"
-            number = shared.to_deliver
-            shared.changed.wait_for(lambda: number in shared.ready or number in shared.failed)
-            if number in shared.failed:
-                raise shared.failed[number]
-            shared.to_deliver += 1
-            shared.changed.notify_all()
-            return shared.ready.pop(number)
-
-    def close(self) -> None:
-        """Stop the threads and wait up to `MAX_CLOSING_S` for their current items."""
-        deadline = time.monotonic() + MAX_CLOSING_S
-        _stop_prefetching(self._shared)
-        for thread in self.threads:
-            thread.join(max(0.0, deadline - time.monotonic()))
-
-
-def _stop_prefetching(shared: _PrefetchState[T]) -> None:
-    with shared.changed:
-        shared.stopped = True
-        shared.changed.notify_all()
-
-
-def _prefetch_loop(shared: _PrefetchState[T]) -> None:
-    while True:
-        with shared.changed:
-            shared.changed.wait_for(lambda: shared.stopped or shared.to_start < shared.to_deliver + shared.depth)
-            if shared.stopped:
-                return
-            number = shared.to_start
-            shared.to_start += 1
-        _fetch_one(shared, number)
-
-
-def _fetch_one(shared: _PrefetchState[T], number: int) -> None:
-    """Compute one item and store the result or the exception for `next_item`."""
-    try:
-        item = shared.fetch(number)
-    except BaseException as error:  # `next_item` re-raises it
-        with shared.changed:
-            shared.failed[number] = error
-            shared.changed.notify_all()
-        return
-    with shared.changed:
-        shared.ready[number] = item
-        shared.changed.notify_all()

@@ -17,11 +17,21 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from trainingkit.data.batch import Batch, RankBatch, collate_for, read_samples, sample_length, select_indices
+from trainingkit.data.batch import (
+    Batch,
+    Divide,
+    RankBatch,
+    collate_for,
+    read_eval_samples,
+    read_samples,
+    sample_length,
+    select_indices,
+)
 from trainingkit.data.contract import Sample, Source
-from trainingkit.data.loader import HostLoader, Loader, Prefetcher
+from trainingkit.data.loader import HostLoader, Loader
 from trainingkit.data.mixture import MixtureOrder
 from trainingkit.data.order import SampleOrder
+from trainingkit.data.prefetch import Prefetcher
 from trainingkit.trainer.balance.batch_split import Speed, Work, ideal_shares, step_s
 from trainingkit.trainer.balance.deal import (
     MAX_REFINED_SHARE,
@@ -184,7 +194,7 @@ class GlobalLoader(Loader):
             part = part[group.offsets(functools.partial(costs.lengths, part))]
             excluded = costs.too_long(part, group.longest)
             if own := deal(costs(part), group.speeds, excluded=excluded, refinements=group.refinements)[group.rank]:
-                samples = read_samples(source, part[own], [0] * len(own))
+                samples = read_eval_samples(source, part[own])
                 yield from _collate_groups(source, samples, _group(samples, micro_batches))
 
     def _start_prefetcher(self) -> Prefetcher[Any]:
@@ -192,20 +202,20 @@ class GlobalLoader(Loader):
         order = self.order.in_steps(*self._window())
         (first, stride), own_share = self._window(), self._share_function()
 
-        def fetch(number: int) -> DealtBatch:  # It must not reference the loader, which can thus be garbage-collected.
+        def fetch(number: int, divide: Divide) -> DealtBatch:
             position = first + number * stride
             costs, own, own_costs = own_share(position)
             if not own:
                 return DealtBatch([{}], costs, None, source)
             order.read_ahead(position + own[0], position + own[-1])
             indices = _indices_at(order, position, np.array(own))
-            samples = read_samples(source, indices, [position + each for each in own])
+            samples = read_samples(source, indices, [position + each for each in own], divide)
             groups = _group(samples, limit)
             work = Work(*map(math.fsum, zip(*own_costs, strict=True)))
             return DealtBatch(_collate_groups(source, samples, groups), costs, work, source, samples, groups)
 
         depth = max(1, min(self.depth, self.depth * PREFETCHED_SAMPLES // self.batch_size))
-        return Prefetcher(fetch, threads=self.threads, depth=depth)
+        return self._prefetch(fetch, depth)
 
     def _window(self) -> tuple[int, int]:
         """Return the start and the length of the next step's slice of the sample order."""

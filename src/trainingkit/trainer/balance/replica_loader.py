@@ -20,9 +20,10 @@ from torch import nn
 
 from trainingkit.config.recipe import Recipe
 from trainingkit.config.sections import NO_BALANCE
-from trainingkit.data.batch import RankBatch, collate_for, read_samples
+from trainingkit.data.batch import Divide, RankBatch, collate_for, read_samples
 from trainingkit.data.contract import Source
-from trainingkit.data.loader import Loader, Prefetcher
+from trainingkit.data.loader import Loader
+from trainingkit.data.prefetch import Prefetcher
 from trainingkit.parallel.pipeline import Pipeline
 from trainingkit.trainer.session.session import Session
 
@@ -109,17 +110,17 @@ class ReplicaLoader(Loader):
         micro_batches = self._uneven_offsets() if self._is_uneven else self._micro_batch_offsets()
         has_filler = self._runs_remainder_apart and self.rank >= self.remainder
 
-        def fetch(number: int) -> RankBatch:  # It must not reference the loader, which can thus be garbage-collected.
+        def fetch(number: int, divide: Divide) -> RankBatch:
             batches = []
             for offsets in micro_batches:
                 positions = first + number * stride + offsets
                 runs = np.split(positions, np.flatnonzero(np.diff(positions) != 1) + 1)
                 order.read_ahead(int(runs[0][0]), int(runs[0][-1]))
                 indices = np.concatenate([order.indices(int(run[0]), len(run)) for run in runs])
-                batches.append(collate_for(source, read_samples(source, indices, positions.tolist())))
+                batches.append(collate_for(source, read_samples(source, indices, positions.tolist(), divide)))
             return RankBatch(batches, has_filler=has_filler)
 
-        return Prefetcher(fetch, threads=self.threads, depth=max(1, self.depth // len(micro_batches)))
+        return self._prefetch(fetch, max(1, self.depth // len(micro_batches)))
 
     def _micro_batch_offsets(self) -> list[np.ndarray]:
         """Return the positions of this rank's samples within a step, by micro-batch."""
