@@ -243,10 +243,10 @@ def check_side_paths(model: nn.Module, outline: ModelOutline, starts: Sequence[i
     Raises:
         ConfigError: If a side path has a gradient.
     """
-    with _training_pass(model), torch.autograd.graph.saved_tensors_hooks(lambda _: None, lambda x: x):
+    with training_pass(model), torch.autograd.graph.saved_tensors_hooks(lambda _: None, lambda x: x):
         if not _side_paths(model, outline, starts, run):
             return False
-    with _without_zero_parameters(model), _training_pass(model):
+    with _without_zero_parameters(model), training_pass(model):
         for output, sources in _side_paths(model, outline, starts, run):
             seed = torch.randn_like(output)
             gradients = torch.autograd.grad(output, list(sources), seed, retain_graph=True, allow_unused=True)
@@ -285,15 +285,16 @@ def _side_paths(
         earlier = (pair for module in (*early, *blocks[:start]) for pair in module.named_parameters(names[module]))
         foreign: dict[Tensor, str] = {each: name for name, each in earlier if each not in stage_parameters}
         foreign |= {leaf: names[module] for leaf, module in leaves.items() if module is not blocks[start - 1]}
-        reached = _graph_leaves(outputs[blocks[stop - 1]])
+        reached = graph_leaves(outputs[blocks[stop - 1]])
         if sources := {tensor: name for tensor, name in foreign.items() if tensor in reached}:
             paths.append((outputs[blocks[stop - 1]], sources))
     return paths
 
 
-def _graph_leaves(output: Tensor) -> set[Tensor]:
+def graph_leaves(*outputs: Tensor) -> set[Tensor]:
+    """Return the leaves of the autograd graph that these tensors depend on."""
     nodes: set[Any] = set()
-    pending: list[Any] = [output.grad_fn]
+    pending: list[Any] = [output.grad_fn for output in outputs]
     while pending:
         node = pending.pop()
         if node is not None and node not in nodes:
@@ -303,7 +304,7 @@ def _graph_leaves(output: Tensor) -> set[Tensor]:
 
 
 @contextlib.contextmanager
-def _training_pass(model: nn.Module) -> Iterator[None]:
+def training_pass(model: nn.Module) -> Iterator[None]:
     """Put custom modules in training mode. Built-in ones stay in eval mode, as BatchNorm rejects a single sample."""
     with without_side_effects(model, grad=True), ModuleState(model):
         for module in model.modules():

@@ -121,6 +121,9 @@ def _fits_regions(block: nn.Module, styles: Mapping[str, str]) -> bool:
         return False
     if not all(region.entry in modules and region.exit in modules for region in regions):
         return False
+    # A replaced attention or MLP might compute more after its row-wise layer, whose output is not yet summed.
+    if any(type(modules[region.entry]).__module__ != type(block).__module__ for region in regions):
+        return False
     for path, style in styles.items():
         if style not in REGION_STYLES or not any(region.contains(path) for region in regions):
             return False

@@ -22,7 +22,6 @@ from trainingkit.core.logging import print_line
 from trainingkit.models.chunked_loss import chunked_heads
 from trainingkit.models.chunked_loss.vocabulary import can_split_vocabulary
 from trainingkit.parallel.block_plans import check_block_plan, find_block_plan, finish_block_plan
-from trainingkit.parallel.blocks import count_parameters
 from trainingkit.parallel.dropout import SplitMasks, has_dropout
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.section import Degrees
@@ -36,16 +35,13 @@ from trainingkit.parallel.tensor_styles import (
     VOCABULARY,
     add_collectives,
     base_layer,
+    has_partial_gradients,
     is_linear,
     is_plain_embedding,
     mark_partial_gradients,
     split_embedding,
     split_layer,
 )
-
-HEAD_NORMS = ("q_norm", "k_norm", "v_norm", "q_layernorm", "k_layernorm")
-"""The names under which an attention module holds the norms of its heads."""
-ACTIVATION_SOURCES = ("transformers.activations", "torch.nn.modules.activation")
 
 
 class ParallelPlans(NamedTuple):
@@ -108,6 +104,8 @@ def find_parallel_plans(model: nn.Module, degrees: Degrees) -> ParallelPlans:
 def apply_parallel_plans(model: nn.Module, mesh: Mesh, stage: range | None = None) -> list[str]:
     """Apply tensor and expert parallelism in place. Every rank must pass the full model.
 
+    Unless its blocks are sequence-parallel, the model must have been through `mark_omitted_parameters`.
+
     Args:
         stage: The indices of the blocks that will remain in this pipeline stage. By default, all of them.
 
@@ -158,28 +156,26 @@ def _split_layers(model: nn.Module, plans: ParallelPlans, mesh: DeviceMesh, stag
         return
     for name, style in plans.layers.items():
         if style == ROWWISE:
-            _complete_split_module(model, name, plans.layers, mesh)
+            _split_dropout_masks(model, name, plans.layers, mesh)
 
 
-def _complete_split_module(model: nn.Module, rowwise_name: str, plan: dict[str, str], mesh: DeviceMesh) -> None:
-    """Handle what runs on split activations between a module's column-wise layers and its row-wise layer."""
+def _split_dropout_masks(model: nn.Module, rowwise_name: str, plan: dict[str, str], mesh: DeviceMesh) -> None:
+    """Give each rank its own masks between a module's column-wise layers and its row-wise layer."""
     path = rowwise_name.rpartition(".")[0]
-    module, rowwise = model.get_submodule(path), model.get_submodule(rowwise_name)
-    colwise, between = [], []
+    module = model.get_submodule(path)
+    rowwise = model.get_submodule(rowwise_name)
+    colwise = []
     for name, child in module.named_children():
-        style = plan.get(f"{path}.{name}")
-        if child is rowwise or style == SHARED_NORM or not count_parameters(child):
-            continue
-        if style in (COLWISE, FUSED_QKV):
+        if plan.get(f"{path}.{name}") in (COLWISE, FUSED_QKV):
             colwise.append(child)
-        elif style is None and (name in HEAD_NORMS or type(child).__module__ in ACTIVATION_SOURCES):
-            between.append(child)  # transformers' plans omit some of these, such as Apertus's activation.
-        else:
+        elif child is not rowwise and _is_trained_whole(child):
             return  # This module also has layers whose activations are not split.
-    for child in between:
-        mark_partial_gradients(child)
     if has_dropout(module):
         SplitMasks(module, colwise, rowwise, mesh.get_local_rank())
+
+
+def _is_trained_whole(module: nn.Module) -> bool:
+    return any(parameter.requires_grad for parameter in module.parameters()) and not has_partial_gradients(module)
 
 
 def _split_rest(model: Any, plans: ParallelPlans, mesh: DeviceMesh) -> None:
