@@ -48,7 +48,6 @@ def test_every_refusal_names_a_setting_and_an_alternative(rule: Rule) -> None:
     ("settings", "field"),
     [
         ("parallel.shard=2 parallel.expert=2 memory.budget=1GiB", "memory.budget"),
-        ("parallel.shard=2 parallel.expert=2 optimizer.kind=muon", "parallel.expert"),
         ("parallel.shard=4 balance=[1,1,1,2]", "balance"),
     ],
 )

@@ -301,7 +301,7 @@ def _load_script_model(job: Job) -> Any:
 def _build_script_optimizer(case: Case, model: Any) -> torch.optim.Optimizer:
     if case.optimizer == "muon":
         return trainingkit.muon(model, **{key: value for key, value in OPTIMIZERS["muon"].items() if key != "kind"})
-    optimizer = torch_optimizer(case, [p for p in model.parameters() if p.requires_grad])
+    optimizer = torch_optimizer(case, {name: p for name, p in model.named_parameters() if p.requires_grad})
     return trainingkit.small_states(optimizer) if case.optimizer == "adamw_8bit" else optimizer
 
 

@@ -102,12 +102,13 @@ def validation_loss(case: Case, model: nn.Module) -> float:
     return model.eval()(**workloads.collate(workloads.samples(case.family, case.padding)[1])).loss.item()
 
 
-def torch_optimizer(case: Case, parameters: list[nn.Parameter]) -> torch.optim.Optimizer:
-    """Return SGD or AdamW, with weight decay on matrices only."""
+def torch_optimizer(case: Case, named: dict[str, nn.Parameter]) -> torch.optim.Optimizer:
+    """Return SGD or AdamW, without weight decay on vectors, positions and the class token."""
     settings = OPTIMIZERS[case.optimizer]
+    exempt = {name for name, p in named.items() if p.dim() < 2 or "position_embeddings" in name or "cls_token" in name}
     groups = [
-        {"params": [p for p in parameters if p.dim() > 1], "weight_decay": settings["weight_decay"]},
-        {"params": [p for p in parameters if p.dim() < 2], "weight_decay": 0.0},
+        {"params": [p for name, p in named.items() if name not in exempt], "weight_decay": settings["weight_decay"]},
+        {"params": [p for name, p in named.items() if name in exempt], "weight_decay": 0.0},
     ]
     groups = [group for group in groups if group["params"]] or groups
     if case.optimizer == "sgd":
@@ -118,11 +119,11 @@ def torch_optimizer(case: Case, parameters: list[nn.Parameter]) -> torch.optim.O
 def _optimizers(case: Case, model: nn.Module) -> list[torch.optim.Optimizer]:
     named = {name: p for name, p in model.named_parameters() if p.requires_grad}
     if case.optimizer != "muon":
-        return [torch_optimizer(case, list(named.values()))]
+        return [torch_optimizer(case, named)]
     outer = ("embed", "lm_head", "classifier")
-    hidden = {name: p for name, p in named.items() if p.dim() == 2 and not any(word in name for word in outer)}
-    others = [p for name, p in named.items() if name not in hidden]
-    return [_Muon(hidden.values(), dict(OPTIMIZERS["muon"])), torch_optimizer(case, others)]
+    hidden = {name: p for name, p in named.items() if p.dim() > 1 and not any(word in name for word in outer)}
+    others = {name: p for name, p in named.items() if name not in hidden}
+    return [_Muon(hidden.items(), dict(OPTIMIZERS["muon"])), torch_optimizer(case, others)]
 
 
 class _Muon(torch.optim.Optimizer):
@@ -131,11 +132,14 @@ class _Muon(torch.optim.Optimizer):
     @torch.no_grad()
     def step(self, closure: Any = None) -> None:
         (group,) = self.param_groups
-        for p in group["params"]:
+        for name, p in zip(group["param_names"], group["params"], strict=True):
             momentum = self.state[p].setdefault("momentum", torch.zeros_like(p)).mul_(group["momentum"]).add_(p.grad)
-            left, values, right = torch.linalg.svd((p.grad + group["momentum"] * momentum).double(), False)
-            values = values / values.norm().clamp(min=1e-7)
+            rows = p.shape[-2] // 2 if name.endswith("experts.gate_up_proj") else p.shape[-2]
+            matrices = (p.grad + group["momentum"] * momentum).reshape(-1, rows, p.shape[-1])
+            left, values, right = torch.linalg.svd(matrices.double(), False)
+            values = values / values.norm(dim=1, keepdim=True).clamp(min=1e-7)
             for _ in range(group["ns_steps"]):
                 values = 3.4445 * values - 4.775 * values**3 + 2.0315 * values**5
-            scale = math.sqrt(max(1, p.shape[0] / p.shape[1]))
-            p.sub_(group["weight_decay"] * p + scale * (left * values @ right).float(), alpha=group["muon_lr"])
+            scale = math.sqrt(max(1, rows / p.shape[-1]))
+            update = (left * values[:, None] @ right).float().reshape(p.shape)
+            p.sub_(group["weight_decay"] * p + scale * update, alpha=group["muon_lr"])

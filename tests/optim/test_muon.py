@@ -13,8 +13,8 @@ from torch import nn
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import check
 from trainingkit.optim import OPTIMIZERS, ScheduleSection
-from trainingkit.optim.matrix_layout import hidden_matrices
 from trainingkit.optim.optimizers import MuonSection
+from trainingkit.optim.roles import hidden_matrices
 from trainingkit.trainer.state.lr_schedule import RecipeSchedule
 
 

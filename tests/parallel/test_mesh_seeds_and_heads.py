@@ -11,7 +11,7 @@ from parallel.one_process import find_loss
 from parallel.tiny_models import MODELS, batch
 from ranks import Context, Pool
 from trainingkit.core.errors import ConfigError
-from trainingkit.optim.matrix_layout import hidden_matrices
+from trainingkit.optim.roles import hidden_matrices
 from trainingkit.parallel import Degrees
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.tensor import check_heads

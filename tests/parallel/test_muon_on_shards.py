@@ -24,6 +24,14 @@ from trainingkit_lab.parallelize import parallelize
 STEPS = 3
 LAYOUTS = [("llama", {"shard": 2}), ("resnet", {"shard": 2}), ("llama", {"tensor": 2})]
 TWO_AXES = {"shard": 2, "tensor": 2}
+EXPERT_LAYOUTS = [
+    {"shard": 2, "expert": 2},
+    {"shard": 3},  # The last rank has none of the four experts.
+    {"tensor": 2},
+    {"shard": 4, "expert": 2},
+    TWO_AXES,
+    TWO_AXES | {"expert": 4},
+]
 
 
 def gather_full_tensor(local: torch.Tensor, like: Any) -> torch.Tensor:
@@ -81,6 +89,13 @@ def assert_matches_one_process(weights, family, form, *, tolerance, gradients=No
 def test_muon_steps_match_one_process(pool: Pool, family: str, degrees: dict[str, int]) -> None:
     for weights, _ in pool.run(train_on_mesh, 2, family, degrees, "gram"):
         assert_matches_one_process(weights, family, "gram", tolerance=5e-3)
+
+
+@pytest.mark.parametrize("degrees", EXPERT_LAYOUTS, ids=lambda degrees: "-".join(f"{k}{v}" for k, v in degrees.items()))
+@pytest.mark.long_variants
+def test_muon_steps_of_experts_match_one_process(pool: Pool, degrees: dict[str, int]) -> None:
+    for weights, _ in pool.run(train_on_mesh, Degrees(**degrees).ranks, "mixtral", degrees, "gram"):
+        assert_matches_one_process(weights, "mixtral", "gram", tolerance=5e-3)
 
 
 @pytest.mark.parametrize(("family", "degrees"), [*LAYOUTS, ("llama", TWO_AXES), ("gpt2", TWO_AXES)])

@@ -222,13 +222,6 @@ RULES: tuple[Rule, ...] = (
     ),
     Rule(
         Status.REFUSED,
-        F.MUON,
-        (F.EXPERT,),
-        "Muon does not support expert parallelism.",
-        "Set optimizer.kind = 'adamw', or parallel.expert = 1.",
-    ),
-    Rule(
-        Status.REFUSED,
         F.BUDGET,
         (F.EXPERT,),
         "A memory budget does not support expert parallelism.",

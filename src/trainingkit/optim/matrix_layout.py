@@ -1,55 +1,22 @@
-"""Find the hidden weights that Muon updates, and view them as [out, in] matrices, even if transposed or fused.
-
-The choice follows K. Jordan et al., "Muon: An optimizer for hidden layers in neural networks" (2024). It includes
-matrices and convolution filters, and excludes embeddings, the head, vectors, and a first convolution that reads the raw
-input.
-"""
+"""View weights as [out, in] matrices, even if they are transposed, fused or stacked."""
 
 from __future__ import annotations
 
-import inspect
+import re
 import sys
-from collections.abc import Mapping, Sequence
+from collections import Counter
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 import torch
 from torch import Tensor, nn
 
-from trainingkit.models.parameters import embeddings, head, parameter_ids
-
-CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
-"""Layers with weights of shape [out, in, ...]. Transposed convolutions start with `in`, so AdamW updates them."""
-
+EXPERTS_CLASS = re.compile(r"Expert|Mo[Ee]$")
+"""Matches the classes that hold the matrices of all their experts in one parameter."""
 FUSED_QKV_NAMES = ("c_attn", "qkv", "qkv_proj", "Wqkv")
 """Names of layers that compute queries, keys and values at once, in this order."""
 INTERLEAVED_QKV_MARKER = "mp_num"
 """An attribute of attention modules that interleave queries, keys and values, as CodeGen does."""
-
-
-def hidden_matrices(model: nn.Module) -> list[nn.Parameter]:
-    """Return the trainable 2D parameters and convolution weights of the hidden layers.
-
-    This excludes embeddings, the head, the first convolution of a model without embeddings, and matrices with a single
-    row or column. It also excludes other tensors with three or more dimensions, such as position tables and stacked
-    experts. A partial model, such as a pipeline stage, can override the choice with a `hidden_matrices` method.
-    """
-    override = getattr(model, "hidden_matrices", None)
-    if inspect.ismethod(override):
-        return override()
-    filters = {id(module.weight) for module in model.modules() if isinstance(module, CONVOLUTIONS)}
-    outer = parameter_ids([*_input_layers(model), *head(model)])
-    return [
-        parameter
-        for parameter in model.parameters()
-        if parameter.requires_grad
-        and id(parameter) not in outer
-        and (parameter.dim() == 2 or id(parameter) in filters)
-        and min(parameter.shape[0], parameter.numel() // max(1, parameter.shape[0])) > 1
-    ]
-
-
-def _input_layers(model: nn.Module) -> Sequence[nn.Module]:
-    return embeddings(model) or [module for module in model.modules() if isinstance(module, CONVOLUTIONS)][:1]
 
 
 @dataclass(frozen=True)
@@ -84,15 +51,74 @@ class MatrixLayout:
 PLAIN = MatrixLayout()
 
 
-def layouts(model: nn.Module, *, split_qkv: bool = False) -> Mapping[Tensor, MatrixLayout]:
+@dataclass(frozen=True)
+class ExpertLayout:
+    """Describes a weight with a matrix for each expert: [experts, rows, columns] or [experts x rows, columns].
+
+    Args:
+        rows, columns: The stored shape of one expert's weight.
+        turned: Whether that shape is [in, out].
+        parts: The number of equally sized projections along `out`. Gate and up are two, as in a dense layer.
+        interleaved: Whether the outputs of these projections alternate.
+    """
+
+    rows: int
+    columns: int
+    turned: bool = False
+    parts: int = 1
+    interleaved: bool = False
+
+    def stack(self, weight: Tensor) -> Tensor:
+        """Return the matrices of any number of experts as [experts x parts, out / parts, in]."""
+        stack = weight.reshape(-1, self.rows, self.columns)
+        stack = stack.mT if self.turned else stack
+        if self.interleaved:
+            return stack.unflatten(1, (-1, self.parts)).transpose(1, 2).flatten(0, 1)
+        return stack.unflatten(1, (self.parts, -1)).flatten(0, 1)
+
+    def weight(self, stack: Tensor, shape: Sequence[int]) -> Tensor:
+        """Reassemble a weight from the result of `stack`."""
+        stack = stack.unflatten(0, (-1, self.parts))
+        stack = (stack.transpose(1, 2) if self.interleaved else stack).flatten(1, 2)
+        return (stack.mT if self.turned else stack).reshape(list(shape))
+
+    def shape(self, _weight: Sequence[int]) -> tuple[int, int]:
+        """Return the shape of each matrix."""
+        return MatrixLayout(self.turned, self.parts).shape((self.rows, self.columns))
+
+
+Layout = MatrixLayout | ExpertLayout
+
+
+def expert_layout(module: nn.Module, name: str, parameter: Tensor) -> ExpertLayout | None:
+    """Return the layout of a module's own parameter if it holds stacked experts, or else None."""
+    kind = type(module).__name__
+    if kind.endswith("DbrxExpertGLU"):
+        rows = len(parameter) // vars(module)["moe_num_experts"]
+        return ExpertLayout(rows, parameter.shape[1], turned=name == "w2")
+    if parameter.dim() != 3 or min(parameter.shape[1:]) < 2 or not EXPERTS_CLASS.search(kind):
+        return None
+    return ExpertLayout(
+        rows=parameter.shape[1],
+        columns=parameter.shape[2],
+        turned=getattr(module, "is_transposed", kind.endswith("Llama4TextExperts")),
+        parts=2 if name == "gate_up_proj" else 1,
+        interleaved=not getattr(module, "is_concatenated", True),
+    )
+
+
+def layouts(model: nn.Module, *, split_qkv: bool = False) -> Mapping[Tensor, Layout]:
     """Return the layouts of the weights that are not plain [out, in] matrices.
 
     Args:
         split_qkv: Treat a fused query-key-value projection as three matrices.
     """
-    by_weight: dict[Tensor, MatrixLayout] = {}
+    by_weight: dict[Tensor, Layout] = {}
     modules = dict(model.named_modules())
     for name, module in modules.items():
+        for leaf, parameter in module.named_parameters(recurse=False):
+            if (of_experts := expert_layout(module, leaf, parameter)) is not None:
+                by_weight[parameter] = of_experts
         weight, turned = getattr(module, "weight", None), _is_transposed(module)
         if isinstance(module, nn.MultiheadAttention):
             weight = module.in_proj_weight
@@ -109,6 +135,16 @@ def layouts(model: nn.Module, *, split_qkv: bool = False) -> Mapping[Tensor, Mat
         if layout != PLAIN:
             by_weight[weight] = layout
     return by_weight
+
+
+def count_matrices(model: nn.Module, weights: Iterable[Tensor]) -> Counter[tuple[int, int]]:
+    """Count the matrices in some of the model's weights, by their shape [out, in]."""
+    by_weight = layouts(model)
+    counts = Counter[tuple[int, int]]()
+    for weight in weights:
+        rows, columns = by_weight.get(weight, PLAIN).shape(weight.shape)
+        counts[rows, columns] += weight.numel() // (rows * columns)
+    return counts
 
 
 def _is_transposed(module: nn.Module) -> bool:

@@ -25,7 +25,7 @@ from trainingkit.cluster.machine import has_fast_bf16
 from trainingkit.compat.modules import reference_muon
 from trainingkit.device import gpu_supports
 from trainingkit.optim import muon_update
-from trainingkit.optim.matrix_layout import MatrixLayout
+from trainingkit.optim.matrix_layout import Layout
 
 Group = dict[str, Any]
 
@@ -34,8 +34,8 @@ class MuonAdamW(Optimizer):
     """Combines Muon and AdamW. The `algorithm` key of each parameter group selects its update.
 
     The state and groups have the same form as in torch's Muon and AdamW, so schedulers, GradScaler, snapshots and hooks
-    see an ordinary optimizer. Muon flattens a weight with more than two dimensions to [out, rest], which is also the
-    shape of its `momentum_buffer`. Global optimizer hooks also fire for the inner AdamW.
+    see an ordinary optimizer. Muon flattens convolution filters to [out, rest], which is also the shape of their
+    `momentum_buffer`. Global optimizer hooks also fire for the inner AdamW.
 
     Args:
         groups: Each has `params`, `algorithm` ("muon" or "adamw") and that algorithm's settings, with torch's names and
@@ -43,9 +43,9 @@ class MuonAdamW(Optimizer):
         layouts: The layouts of the weights that are not plain [out, in] matrices.
     """
 
-    _layouts: Mapping[Tensor, MatrixLayout] = MappingProxyType({})  # A pickled optimizer may lack them.
+    _layouts: Mapping[Tensor, Layout] = MappingProxyType({})  # A pickled optimizer may lack them.
 
-    def __init__(self, groups: Iterable[Group], layouts: Mapping[Tensor, MatrixLayout] | None = None) -> None:
+    def __init__(self, groups: Iterable[Group], layouts: Mapping[Tensor, Layout] | None = None) -> None:
         self._layouts = layouts or {}
         super().__init__(groups, {})
 

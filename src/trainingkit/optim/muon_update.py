@@ -23,6 +23,9 @@ A matrix is orthogonalized in one of three ways:
 With `ns_polynomials = "polar_express"`, each iteration has its own coefficients (N. Amsel et al., "The Polar Express",
 2025), so that three iterations suffice. Matrices of equal shape are then stacked and share each matmul. The default
 does not stack them, because a batched matmul may round differently from torch's Muon.
+
+Stacked experts always share each matmul. Expert parallelism and FSDP give a rank whole experts, which it orthogonalizes
+without communication.
 """
 
 from __future__ import annotations
@@ -36,7 +39,7 @@ from torch import Tensor
 from torch.nn.functional import pad
 
 from trainingkit.models.parameters import parameter_of
-from trainingkit.optim.matrix_layout import PLAIN, MatrixLayout
+from trainingkit.optim.matrix_layout import PLAIN, ExpertLayout, Layout, MatrixLayout
 from trainingkit.optim.sharded_matrices import ShardLayout, apply_on_owners, is_dtensor, local_tensor, shard_layout
 
 Coefficients = tuple[float, float, float]
@@ -71,7 +74,7 @@ def step(
     group: Group,
     parameters: Sequence[Tensor],
     state: Mapping[Tensor, dict[str, Any]],
-    layouts: Mapping[Tensor, MatrixLayout],
+    layouts: Mapping[Tensor, Layout],
 ) -> None:
     """Apply one update in place.
 
@@ -81,21 +84,32 @@ def step(
         state: The state of each parameter. A missing momentum buffer is created.
         layouts: The layouts of the weights that are not plain [out, in] matrices.
     """
-    for members, shardings in _batches(parameters):
+    for members, shardings in _batches(parameters, layouts):
         weight_layouts = [layouts.get(parameter_of(parameter), PLAIN) for parameter in members]
-        parts = [_update_momentum(p, state[p], group, sharding) for p, sharding in zip(members, shardings, strict=True)]
+        parts = [
+            _update_momentum(parameter, state[parameter], group, sharding, layout)
+            for parameter, sharding, layout in zip(members, shardings, weight_layouts, strict=True)
+        ]
         with torch.autocast(parts[0].device.type, enabled=False):
             updates = _orthogonalize_shards(parts, shardings, weight_layouts, group)
         for parameter, update, layout in zip(members, updates, weight_layouts, strict=True):
             _apply_update(parameter, update, layout.shape(parameter_of(parameter).shape), group)
 
 
-def _batches(parameters: Sequence[Tensor]) -> Iterator[tuple[Sequence[Tensor], Sequence[ShardLayout | None]]]:
+def matrix_sharding(parameter: Tensor, layouts: Mapping[Tensor, Layout]) -> ShardLayout | None:
+    """Return how the matrices in a parameter are sharded, or None if this rank has whole ones. See `shard_layout`."""
+    is_stack = parameter.dim() == 3 and isinstance(layouts.get(parameter_of(parameter)), ExpertLayout)
+    return shard_layout(parameter, is_stack=is_stack)
+
+
+def _batches(
+    parameters: Sequence[Tensor], layouts: Mapping[Tensor, Layout]
+) -> Iterator[tuple[Sequence[Tensor], Sequence[ShardLayout | None]]]:
     """Group the weights that are orthogonalized together. Sharded weights are grouped by `_balanced_batches`."""
     sharded: dict[Any, tuple[list[Tensor], list[ShardLayout]]] = {}
     whole: list[Tensor] = []
     for parameter in parameters:
-        sharding = shard_layout(parameter)
+        sharding = matrix_sharding(parameter, layouts)
         if sharding is not None:
             members, shardings = sharded.setdefault(sharding.groups, ([], []))
             members.append(parameter)
@@ -130,7 +144,7 @@ def _balanced_batches(
 def _orthogonalize_shards(
     parts: Sequence[Tensor],
     shardings: Sequence[ShardLayout | None],
-    weight_layouts: Sequence[MatrixLayout],
+    weight_layouts: Sequence[Layout],
     group: Group,
 ) -> Sequence[Tensor]:
     """Return this rank's shards of the orthogonalized updates."""
@@ -158,14 +172,17 @@ def splits_into_blocks(rows: int, columns: int, block: int | None) -> bool:
     return block is not None and rows > block and columns >= block
 
 
-def _update_momentum(parameter: Tensor, state: dict[str, Any], group: Group, sharding: ShardLayout | None) -> Tensor:
+def _update_momentum(
+    parameter: Tensor, state: dict[str, Any], group: Group, sharding: ShardLayout | None, layout: Layout
+) -> Tensor:
     """Update this rank's shard of the momentum, with optional Nesterov look-ahead as in torch's Muon.
 
-    A plain weight's momentum has shape [out, rest], as in torch. A DTensor's momentum has the weight's shape at any
-    world size, as torch.distributed.checkpoint requires.
+    A plain weight's momentum has shape [out, rest], as in torch. That of a DTensor or of stacked experts has the
+    weight's shape at any world size, as torch.distributed.checkpoint requires.
     """
     assert parameter.grad is not None
-    gradient = parameter.grad if is_dtensor(parameter_of(parameter)) else parameter.grad.flatten(1)
+    keeps_shape = isinstance(layout, ExpertLayout) or is_dtensor(parameter_of(parameter))
+    gradient = parameter.grad if keeps_shape else parameter.grad.flatten(1)
     if MOMENTUM not in state:
         state[MOMENTUM] = torch.zeros_like(gradient)
     momentum, gradient = local_tensor(state[MOMENTUM]), local_tensor(gradient)
@@ -176,10 +193,30 @@ def _update_momentum(parameter: Tensor, state: dict[str, Any], group: Group, sha
     return gradient.lerp(momentum, group["momentum"]) if group["nesterov"] else momentum
 
 
-def _orthogonalize_weights(
-    updates: Sequence[Tensor], layouts: Sequence[MatrixLayout], group: Group
-) -> Sequence[Tensor]:
+def _orthogonalize_weights(updates: Sequence[Tensor], layouts: Sequence[Layout], group: Group) -> Sequence[Tensor]:
     """Orthogonalize every matrix in the unsharded updates."""
+    results = dict[int, Tensor]()
+    dense = dict[int, MatrixLayout]()
+    for index, layout in enumerate(layouts):
+        if isinstance(layout, ExpertLayout):
+            results[index] = _orthogonalize_experts(updates[index], layout, group)
+        else:
+            dense[index] = layout
+    of_dense = _orthogonalize_dense([updates[index] for index in dense], list(dense.values()), group)
+    results.update(zip(dense, of_dense, strict=True))
+    return [results[index] for index in range(len(updates))]
+
+
+def _orthogonalize_experts(update: Tensor, layout: ExpertLayout, group: Group) -> Tensor:
+    """Orthogonalize the matrices of stacked experts, in batches that bound the temporary memory."""
+    if not update.numel():  # FSDP has more ranks than there are experts.
+        return update
+    stack = layout.stack(update)
+    batches = stack.split(max(1, BATCH_ELEMENTS // stack[0].numel()))
+    return layout.weight(torch.cat([_orthogonalize_stack(batch, group) for batch in batches]), update.shape)
+
+
+def _orthogonalize_dense(updates: Sequence[Tensor], layouts: Sequence[MatrixLayout], group: Group) -> Sequence[Tensor]:
     split = [layout.matrices(update) for update, layout in zip(updates, layouts, strict=True)]
     orthogonalize = _orthogonalize_stacked if group.get("ns_polynomials") == "polar_express" else _orthogonalize
     results = iter(orthogonalize([matrix for matrices in split for matrix in matrices], group))
@@ -213,22 +250,29 @@ def _orthogonalize(matrices: Sequence[Tensor], group: Group) -> Sequence[Tensor]
 
 def _orthogonalize_stacked(matrices: Sequence[Tensor], group: Group) -> Sequence[Tensor]:
     """Orthogonalize matrices with the Polar Express polynomials, in one stack per shape."""
-    polynomials, block, eps = polar_express(group["ns_steps"]), group.get("block_rows"), group["eps"]
     by_shape: dict[tuple[torch.Size, torch.device], list[int]] = {}
     for index, matrix in enumerate(matrices):
         by_shape.setdefault((matrix.shape, matrix.device), []).append(index)
     results = dict[int, Tensor]()
-    for ((rows, columns), _), indices in by_shape.items():
-        members = [matrices[index] for index in indices]
-        if block is not None and splits_into_blocks(rows, columns, block):
-            stack, dtype = torch.cat([_stack_row_blocks(matrix, block) for matrix in members]), torch.float32
-        else:
-            stack, dtype = torch.stack(members), torch.float32 if group.get("ns_form") == "gram" else torch.bfloat16
-        stack = stack.to(dtype)
-        stack.div_(torch.linalg.matrix_norm(stack, keepdim=True).clamp_(min=eps))
-        stack = _iterate_stack(stack, polynomials).reshape(len(members), -1, columns)
-        results.update(zip(indices, stack[:, :rows], strict=True))
+    for indices in by_shape.values():
+        stack = torch.stack([matrices[index] for index in indices])
+        results.update(zip(indices, _orthogonalize_stack(stack, group), strict=True))
     return [results[index] for index in range(len(matrices))]
+
+
+def _orthogonalize_stack(stack: Tensor, group: Group) -> Tensor:
+    """Normalize and orthogonalize each matrix of [count, rows, columns], with batched matmuls."""
+    count, rows, columns = stack.shape
+    if splits_into_blocks(rows, columns, group.get("block_rows")):
+        stack = _stack_row_blocks(stack, group["block_rows"])
+    else:
+        stack = stack.to(torch.float32 if group.get("ns_form") == "gram" else torch.bfloat16)
+    stack = stack / torch.linalg.matrix_norm(stack, keepdim=True).clamp_(min=group["eps"])
+    if group.get("ns_polynomials") == "polar_express":
+        polynomials = polar_express(group["ns_steps"])
+    else:
+        polynomials = [group["ns_coefficients"]] * group["ns_steps"]
+    return _iterate_stack(stack, polynomials).reshape(count, -1, columns)[:, :rows]
 
 
 def polar_express(steps: int) -> list[Coefficients]:
@@ -263,9 +307,9 @@ def _transpose_if_tall(matrix: Tensor) -> Tensor:
 
 def _stack_row_blocks(update: Tensor, rows: int) -> Tensor:
     """Stack row blocks as fp32 [blocks, rows, columns]. Zero padding in the last block does not affect the result."""
-    missing = -len(update) % rows
+    missing = -update.shape[-2] % rows
     update = pad(update, (0, 0, 0, missing)) if missing else update
-    return update.float().reshape(-1, rows, update.shape[1])
+    return update.float().reshape(-1, rows, update.shape[-1])
 
 
 def orthogonalize_iterated(matrix: Tensor, coefficients: Coefficients, steps: int, eps: float) -> Tensor:

@@ -1,13 +1,13 @@
 """The optimizers of a recipe's [optimizer] section, and `muon` for a script. Settings are checked without torch.
 
-Weight decay applies to matrices, but not to vectors such as norms and biases.
+A parameter's role (`optim.roles`) decides whether it has weight decay, and whether Muon updates it.
 
 - `adamw` is PyTorch's fused AdamW (Loshchilov & Hutter, "Decoupled Weight Decay Regularization", ICLR 2019). Its two
   moments take 8 bytes per parameter, or 2 with 8-bit states (`optim.small_states`).
 - `sgd` is PyTorch's SGD with momentum (Sutskever et al., "On the importance of initialization and momentum", ICML
   2013). The momentum, if enabled, takes 4 bytes per parameter, or 1 with 8-bit states.
-- `muon` is Muon for hidden matrices (K. Jordan et al., 2024), and AdamW for embeddings, the head and vectors. With
-  `ns_form = "iterated"` and no `block_rows`, the results are bitwise equal to those of torch's optimizers. Muon's
+- `muon` is Muon for hidden matrices (K. Jordan et al., 2024), and AdamW for all other parameters. With
+  `ns_form = "iterated"` and no `block_rows`, a dense model's results are bitwise equal to torch's. Muon's
   defaults are Jordan's (learning rate 0.02, Nesterov momentum 0.95, five iterations), and the others are those of
   `adamw`. `adjust_lr_fn = "match_rms_adamw"` (Liu et al., "Muon is Scalable for LLM Training", 2025) scales the update
   to the size of AdamW's, so that `muon_lr` can equal AdamW's learning rate.
@@ -25,11 +25,12 @@ from trainingkit.core.section import check
 from trainingkit.optim.registry import OPTIMIZERS, OptimizerSection
 
 if TYPE_CHECKING:
-    from collections.abc import Iterable
+    from collections.abc import Iterable, Mapping
 
-    from torch import nn
+    from torch import Tensor, nn
     from torch.optim import Optimizer
 
+    from trainingkit.optim.matrix_layout import Layout
     from trainingkit.optim.muon_adamw import MuonAdamW
 
 
@@ -48,7 +49,7 @@ class AdamWSection(OptimizerSection):
     states: Literal["fp32", "8bit"] = Field(default="fp32", description="storage format of the two moments")
 
     def build(self, model: nn.Module) -> Optimizer:
-        """Build AdamW, with weight decay only on tensors of two or more dimensions."""
+        """Build AdamW, with one group that has weight decay and one that has none."""
         from torch.optim import AdamW
 
         groups = _decay_groups(model, self.weight_decay)
@@ -76,7 +77,7 @@ class SGDSection(OptimizerSection):
         return nesterov
 
     def build(self, model: nn.Module) -> Optimizer:
-        """Build SGD, with weight decay only on tensors of two or more dimensions."""
+        """Build SGD, with one group that has weight decay and one that has none."""
         from torch.optim import SGD
 
         groups = _decay_groups(model, self.weight_decay)
@@ -85,20 +86,24 @@ class SGDSection(OptimizerSection):
 
 
 def _decay_groups(model: nn.Module, weight_decay: float) -> list[dict[str, Any]]:
-    trainable = [p for p in model.parameters() if p.requires_grad]
+    from trainingkit.optim.roles import Role, parameter_roles
+
+    roles = parameter_roles(model)
     groups = [
-        {"params": [p for p in trainable if p.dim() >= 2], "weight_decay": weight_decay},
-        {"params": [p for p in trainable if p.dim() < 2], "weight_decay": 0.0},
+        {"params": [p for p, role in roles.items() if role is not Role.UNDECAYED], "weight_decay": weight_decay},
+        {"params": [p for p, role in roles.items() if role is Role.UNDECAYED], "weight_decay": 0.0},
     ]
     return [group for group in groups if group["params"]] or groups[:1]  # a pipeline stage may be fully frozen
 
 
 def _with_state_format(optimizer: Optimizer, states: str) -> Optimizer:
-    if states == "fp32":
-        return optimizer
-    from trainingkit.optim.small_states import SmallStates
+    from trainingkit.optim.roles import mark_grouped_by_role
 
-    return SmallStates(optimizer)
+    if states == "8bit":
+        from trainingkit.optim.small_states import SmallStates
+
+        optimizer = SmallStates(optimizer)
+    return mark_grouped_by_role(optimizer)
 
 
 @OPTIMIZERS.register("muon")
@@ -135,32 +140,35 @@ class MuonSection(OptimizerSection):
     weight_decay: float = Field(default=0.1, ge=0, description="weight decay of matrices, in both optimizers")
 
     def build(self, model: nn.Module) -> MuonAdamW:
-        """Build three groups: Muon for hidden matrices, AdamW for other matrices, and AdamW without decay for vectors.
+        """Build a group for each role: Muon for hidden matrices, AdamW for other weights, and AdamW without decay.
 
         Raises:
             ConfigError: If a hidden matrix is a DTensor with placements that Muon cannot gather.
         """
-        from trainingkit.optim.matrix_layout import hidden_matrices, layouts
+        from trainingkit.optim.matrix_layout import layouts
         from trainingkit.optim.muon_adamw import MuonAdamW
+        from trainingkit.optim.roles import Role, mark_grouped_by_role, parameter_roles
 
-        matrices, weight_layouts = hidden_matrices(model), layouts(model, split_qkv=self.split_qkv)
-        _check_shards(matrices)
-        if self.split_qkv and not any(layout.parts > 1 for layout in weight_layouts.values()):
+        members: dict[Role, list[nn.Parameter]] = {role: [] for role in Role}
+        for parameter, role in parameter_roles(model).items():
+            members[role].append(parameter)
+        matrices = members[Role.HIDDEN_MATRIX]
+        weight_layouts = layouts(model, split_qkv=self.split_qkv)
+        _check_shards(matrices, weight_layouts)
+        if self.split_qkv and list(weight_layouts.values()) == list(layouts(model).values()):
             LOG.warning(
                 "optimizer.split_qkv changes nothing: the model has no fused projection with equally sized queries, "
                 "keys and values in that order"
             )
         if not matrices:
             LOG.warning("optimizer muon: the model has no hidden matrix, so AdamW updates all parameters")
-        muon_ids = {id(parameter) for parameter in matrices}
-        rest = [p for p in model.parameters() if p.requires_grad and id(p) not in muon_ids]
         groups = [
             {"params": matrices, **self._muon_settings()},
-            {"params": [p for p in rest if p.dim() >= 2], **self._adamw_settings(self.weight_decay)},
-            {"params": [p for p in rest if p.dim() < 2], **self._adamw_settings(0.0)},
+            {"params": members[Role.OTHER_WEIGHT], **self._adamw_settings(self.weight_decay)},
+            {"params": members[Role.UNDECAYED], **self._adamw_settings(0.0)},
         ]
         groups = [group for group in groups if group["params"]] or groups[-1:]
-        return MuonAdamW(groups, weight_layouts)
+        return mark_grouped_by_role(MuonAdamW(groups, weight_layouts))
 
     def _muon_settings(self) -> dict[str, Any]:
         form = {} if self.ns_form == "iterated" else {"ns_form": self.ns_form}  # torch's Muon has no such key.
@@ -188,12 +196,12 @@ class MuonSection(OptimizerSection):
         }
 
 
-def _check_shards(matrices: Iterable[nn.Parameter]) -> None:
-    from trainingkit.optim.sharded_matrices import shard_layout
+def _check_shards(matrices: Iterable[nn.Parameter], layouts: Mapping[Tensor, Layout]) -> None:
+    from trainingkit.optim.muon_update import matrix_sharding
 
     for matrix in matrices:
         try:
-            shard_layout(matrix)
+            matrix_sharding(matrix, layouts)
         except ValueError as error:
             raise ConfigError(
                 "Muon cannot gather the sharded matrices of this model.",
@@ -208,8 +216,9 @@ def muon(model: nn.Module, *, lr: float = 3e-3, muon_lr: float = 2e-2, **setting
     """Create a combined Muon and AdamW optimizer for your own loop, like `[optimizer] kind = "muon"` in a recipe.
 
     Muon (K. Jordan et al., "Muon: An optimizer for hidden layers in neural networks", 2024) updates hidden matrices
-    [out, in] and convolution filters [out, in, ...]. AdamW updates embeddings, the head, vectors, and the first
-    convolution of a model without embeddings. The state takes 4 bytes per parameter for Muon and 8 for AdamW.
+    [out, in], convolution filters [out, in, ...], routers, and each of stacked experts. AdamW updates embeddings, the
+    head, the first convolution and all other parameters. Biases, scales, positions, class tokens and state-space
+    parameters have no weight decay. The state takes 4 bytes per parameter for Muon and 8 for AdamW.
 
     Args:
         model: The full model, including embeddings and head. It may be wrapped in DistributedDataParallel or sharded

@@ -98,8 +98,12 @@ def local_tensor(tensor: Any) -> Tensor:
     return tensor.to_local() if is_dtensor(tensor) else tensor
 
 
-def shard_layout(parameter: Tensor) -> ShardLayout | None:
-    """Return the sharding of a parameter or of its proxy tensor, or None if it is not sharded.
+def shard_layout(parameter: Tensor, *, is_stack: bool = False) -> ShardLayout | None:
+    """Return the sharding of a parameter or of its proxy tensor, or None if no matrix in it is sharded.
+
+    Args:
+        is_stack: Whether the first dimension counts matrices. Sharding it leaves each matrix whole, so the result
+            describes only the matrices of which this rank has a part.
 
     Raises:
         ValueError: If its placements are not those of `fully_shard`, tensor parallelism or plain `Shard`.
@@ -113,6 +117,10 @@ def shard_layout(parameter: Tensor) -> ShardLayout | None:
         for axis, placement in enumerate(dtensor.placements)
         if mesh.size(axis) > 1 and not placement.is_replicate()
     }
+    full_shape = tuple(dtensor.shape)
+    if is_stack:
+        placements = {axis: each for axis, each in placements.items() if getattr(each, "dim", None) != 0}
+        full_shape = (len(local_tensor(dtensor)), *full_shape[1:])
     if not placements:
         return None
     axes = list(placements)
@@ -127,7 +135,7 @@ def shard_layout(parameter: Tensor) -> ShardLayout | None:
     layout = None
     for axis in axes:
         placement = placements[axis]
-        shape = tuple(dtensor.shape) if layout is None else layout.part_shape(layout.group.rank())
+        shape = full_shape if layout is None else layout.part_shape(layout.group.rank())
         projections = getattr(placement, "split_factor", 1) if layout is None else 1
         layout = ShardLayout(shape, placement.dim % dtensor.dim(), mesh.get_group(axis), projections, layout)
     return layout

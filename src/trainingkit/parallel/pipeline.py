@@ -112,7 +112,7 @@ class Pipeline(nn.Module):
         micro_batches: The number of micro-batches per batch.
         weighting: Determines how much each micro-batch counts.
         boundary: The format of activations between stages; see `StageLink`.
-        hidden: Names of the full model's hidden matrices (see `optim.matrix_layout`) and hidden linear layers.
+        hidden: Names of the full model's hidden matrices (see `optim.roles`) and hidden linear layers.
         tied_rows: This rank's end of the exchange of a tied embedding's rows, if it takes part in one.
         divider: Chooses the micro-batches of each batch. Without it, there are `micro_batches` equal ones.
 

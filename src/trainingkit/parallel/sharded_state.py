@@ -42,6 +42,7 @@ from trainingkit.parallel.local_shards import LocalShards
 from trainingkit.recovery import training_state
 from trainingkit.recovery.reading import materialize
 from trainingkit.recovery.store import TensorSpec, spec_of
+from trainingkit.upgrade.optimizer_groups import upgrade_group
 
 REGION_SEPARATOR = "@"
 
@@ -98,11 +99,12 @@ class ShardedState:
         Raises:
             CheckpointError: If the snapshot has no settings for a parameter.
         """
-        saved_groups = [(group, set(group["params"])) for rest in rank_states for group in rest["optimizer"]["groups"]]
+        saved_groups = [group for rest in rank_states for group in rest["optimizer"]["groups"]]
+        saved_names = {name for group in saved_groups for name in group["params"]}
+        group_names = training_state.parameter_group_names(self._shards, optimizer)
         groups = []
-        for names in training_state.parameter_group_names(self._shards, optimizer):
-            saved = next((group for group, members in saved_groups if members & set(names) or not names), None)
-            if saved is None:
+        for current, names in zip(optimizer.param_groups, group_names, strict=True):
+            if names and saved_names.isdisjoint(names):
                 raise CheckpointError(
                     "The snapshot has no optimizer settings for some parameters.",
                     field="optimizer",
@@ -110,7 +112,7 @@ class ShardedState:
                     expected="settings for every parameter",
                     next_step="Resume with the recipe that made the snapshot.",
                 )
-            groups.append({**saved, "params": names})
+            groups.append(upgrade_group(saved_groups, names, current.get("algorithm")))
         members = {name for group in groups for name in group["params"]}
         state = {
             name: entries

@@ -16,7 +16,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.models.deferred import DeferredTensor, has_regions
 from trainingkit.models.parameters import describe_model
 from trainingkit.models.proxy_weights import stand_in_weights
-from trainingkit.optim.matrix_layout import hidden_matrices
+from trainingkit.optim.roles import hidden_matrices
 from trainingkit.parallel.blocks import (
     ModelOutline,
     check_pipeline_cuts,

@@ -23,8 +23,10 @@ from trainingkit.compat.modules import compiled_source
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.logging import LOG
 from trainingkit.device import synchronize
+from trainingkit.optim.roles import is_grouped_by_role
 from trainingkit.recovery.reading import check_names, check_specs, materialize
 from trainingkit.recovery.store import spec_of
+from trainingkit.upgrade.optimizer_groups import upgrade_group, upgrade_parameter_state
 
 EXTRA_KEY = "_extra_state"
 """The suffix of the key under which `Module.state_dict` stores the result of `get_extra_state`."""
@@ -167,15 +169,16 @@ def _restore_optimizer(
         CheckpointError: If the class, parameters or groups differ. The optimizer is then unchanged.
     """
     _check_class(optimizer, rest.get("class"))
-    _check_groups(group_names, rest["groups"])
+    saved_groups = _matching_groups(optimizer, group_names, rest["groups"])
     by_name = _parameters_by_name(optimizer, group_names)
     state = _unflatten_state(tensors, rest["state"])
     check_names(found=set(state) | set(by_name), expected=by_name)
-    groups = enumerate(zip(optimizer.param_groups, rest["groups"], strict=True))
+    groups = enumerate(zip(optimizer.param_groups, saved_groups, strict=True))
     notes = [_restore_group(index, group, values, tensors) for index, (group, values) in groups]
     optimizer.state.clear()
-    for name, entries in state.items():
+    for name, stored in state.items():
         parameter, group = by_name[name]
+        entries = upgrade_parameter_state(stored, group.get("algorithm")) if is_grouped_by_role(optimizer) else stored
         optimizer.state[parameter] = {key: _copy_to_device(key, v, parameter, group) for key, v in entries.items()}
     return [note for note in notes if note]
 
@@ -199,8 +202,18 @@ def _check_class(optimizer: Optimizer, saved: str | None) -> None:
         )
 
 
-def _check_groups(current: GroupNames, saved: Sequence[Mapping[str, Any]]) -> None:
+def _matching_groups(
+    optimizer: Optimizer, current: GroupNames, saved: Sequence[Mapping[str, Any]]
+) -> Sequence[Mapping[str, Any]]:
+    """Return the saved settings for each of the optimizer's groups.
+
+    Raises:
+        CheckpointError: If the parameters differ, or the user has grouped them differently.
+    """
     check_names(found=[n for group in saved for n in group["params"]], expected=[n for group in current for n in group])
+    if is_grouped_by_role(optimizer):
+        groups = zip(optimizer.param_groups, current, strict=True)
+        return [upgrade_group(saved, names, group.get("algorithm")) for group, names in groups]
     if [list(group) for group in current] != [group["params"] for group in saved]:
         raise CheckpointError(
             "The optimizer's parameter groups differ from those in the snapshot.",
@@ -209,6 +222,7 @@ def _check_groups(current: GroupNames, saved: Sequence[Mapping[str, Any]]) -> No
             expected=f"{len(current)} groups of {[len(group) for group in current]} parameters, in the same order",
             next_step="Resume with the optimizer settings that made the snapshot.",
         )
+    return saved
 
 
 def _unflatten_state(

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
@@ -27,7 +26,8 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
 from trainingkit.models.chunked_loss import chunk_loss, chunked_heads
-from trainingkit.optim.matrix_layout import hidden_matrices
+from trainingkit.optim.matrix_layout import count_matrices
+from trainingkit.optim.roles import hidden_matrices
 from trainingkit.parallel.blocks import count_parameters
 from trainingkit.parallel.section import Degrees
 from trainingkit.parallel.tensor import find_parallel_plans
@@ -260,7 +260,7 @@ def _apply_recipe(
     moment_bytes = moments * (1 if getattr(recipe.optimizer_section(), "states", None) == "8bit" else 4)
     chunk_loss(model, recipe.memory.chunked_loss)
     orthogonalized = hidden_matrices(model) if recipe.optimizer["kind"] == "muon" else []
-    shapes = Counter((len(each), math.prod(each.shape[1:])) for each in orthogonalized)
+    shapes = count_matrices(model, orthogonalized)
     return replace(
         job,
         state_bytes=moment_bytes + (4 if weight_bytes == 4 else 0),
