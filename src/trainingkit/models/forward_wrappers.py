@@ -29,6 +29,7 @@ _ATTRIBUTE = "_trainingkit_forward"
 class Slot(enum.IntEnum):
     """The position of a wrapper, from innermost to outermost. A slot holds one wrapper."""
 
+    STATISTICS = -20
     CONTEXT = -9
     LOCAL_SHARD = -8
     TOKEN_ROWS = -7

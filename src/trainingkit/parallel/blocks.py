@@ -207,7 +207,13 @@ def without_side_effects(model: nn.Module, *, grad: bool = False) -> Iterator[No
 
 @contextlib.contextmanager
 def preserve_buffers(model: nn.Module) -> Iterator[None]:
-    """Restore the model's buffers, such as BatchNorm statistics, on exit."""
+    """Restore the model's buffers, such as BatchNorm statistics, and the counts of its step statistics on exit."""
+    counts = [
+        (module, name, value)
+        for module in model.modules()
+        for name, value in vars(module).items()
+        if type(value) is torch.Tensor
+    ]
     saved = [(buffer, buffer.clone()) for buffer in model.buffers()]
     registered = [(module, dict(buffer_table(module))) for module in model.modules() if buffer_table(module)]
     try:
@@ -218,6 +224,8 @@ def preserve_buffers(model: nn.Module) -> Iterator[None]:
                 buffer.copy_(before)
         for module, buffers in registered:
             buffer_table(module).update(buffers)
+        for module, name, value in counts:
+            vars(module)[name] = value
 
 
 def _cannot_partition_error(model: nn.Module, reason: str) -> ConfigError:

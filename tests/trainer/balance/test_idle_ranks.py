@@ -104,7 +104,10 @@ def test_custom_loop_gets_nonempty_batches_and_a_slow_rank_notice(pool: Pool, tm
 
 def test_ranks_needed_for_batch_norm_synchronization_never_idle() -> None:
     assert list(ranks_that_may_idle(Net(norm=False), 3)) == [0, 1, 2]
-    assert list(ranks_that_may_idle(Net(), 3)) == [1, 2]
+    assert list(ranks_that_may_idle(Net(), 3)) == [0, 1, 2]
+    with_counter = Net()
+    with_counter.register_buffer("calls", torch.zeros(1))
+    assert list(ranks_that_may_idle(with_counter, 3)) == [1, 2], "the others get its buffer from rank 0"
     assert list(ranks_that_may_idle(nn.SyncBatchNorm.convert_sync_batchnorm(Net()), 3)) == []
 
 

@@ -41,6 +41,7 @@ from trainingkit.compat.ddp import assign_buckets
 from trainingkit.core.errors import ConfigError, PeerLost
 from trainingkit.core.units import format_names
 from trainingkit.device import is_gpu, total_bytes
+from trainingkit.models.step_statistics import step_statistics
 from trainingkit.optim.check_optimizer import find_missing_parameters
 from trainingkit.optim.trial_step import (
     Settings,
@@ -72,13 +73,16 @@ BATCH_NORMS = (nn.BatchNorm1d, nn.BatchNorm2d, nn.BatchNorm3d, nn.SyncBatchNorm)
 def has_stateful_buffers(model: nn.Module) -> bool:
     """Return whether buffers may affect training. An overlapped exchange lets them differ between ranks.
 
-    This is assumed of all persistent buffers except BatchNorm's statistics, which only evaluation uses.
+    This is assumed of all persistent buffers except BatchNorm's statistics, which only evaluation uses, and those
+    that a `StepStatistic` keeps equal.
     """
+    estimated = {id(buffer) for statistic in step_statistics(model) for buffer in statistic.buffers()}
     names = {
         name
         for prefix, module in model.named_modules()
         if not isinstance(module, BATCH_NORMS)
-        for name, _ in module.named_buffers(prefix, recurse=False)
+        for name, buffer in module.named_buffers(prefix, recurse=False)
+        if id(buffer) not in estimated
     }
     return bool(names) and not names.isdisjoint(model.state_dict())
 

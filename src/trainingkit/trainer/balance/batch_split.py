@@ -56,6 +56,8 @@ Successive differences are used because a lasting change of speed barely affects
 SIGNIFICANCE = 2.0
 """Two medians count as different speeds if they are more than this many standard errors apart."""
 MIN_SECONDS = 1e-7
+BATCH_NORM_SAMPLES = 4
+"""With BatchNorm, balancing gives a rank this many samples or none. Fewer give noisy statistics, and one may fail."""
 MAX_GROUP_RANKS = 32
 """Up to this many ranks each deal the whole batch and fit all speeds. In a larger job, a rank does only its part."""
 
@@ -126,6 +128,43 @@ def split_batch(
         counts = min_counts
     _assign_greedily(samples - sum(counts), counts, speeds, limits)
     _assign_greedily(samples - sum(counts), counts, speeds, [math.inf] * len(speeds))
+    return tuple(counts)
+
+
+def without_tiny_shares(
+    counts: Sequence[int], speeds: Sequence[Speed], required: Collection[int], limits: Sequence[float] | None = None
+) -> tuple[int, ...]:
+    """Return batch sizes with the same sum, in which each rank has enough samples for BatchNorm, or none.
+
+    That is `BATCH_NORM_SAMPLES`, or in a small batch half of an equal share, but at least two. A rank with fewer gives
+    them away, unless it is `required` or no other has room. It then gets more, as far as the others can spare them.
+
+    >>> without_tiny_shares([1, 31], [Speed(31.0), Speed(1.0)], required=[])
+    (0, 32)
+    >>> without_tiny_shares([1, 31], [Speed(31.0), Speed(1.0)], required=[0])
+    (4, 28)
+    """
+    ranks = range(len(counts))
+    counts = list(counts)
+    limits = limits or [math.inf] * len(counts)
+    fewest = max(2, min(BATCH_NORM_SAMPLES, sum(counts) // (2 * len(counts))))
+    for rank in sorted(ranks, key=lambda each: (each in required, counts[each], -speeds[each].sample_s)):
+        if not 0 < counts[rank] < fewest:
+            continue
+        room = [limits[each] if counts[each] and each != rank else 0 for each in ranks]
+        free = plain_sum([max(0, limit - count) for limit, count in zip(room, counts, strict=True)])
+        if rank not in required and free >= counts[rank]:
+            _assign_greedily(counts[rank], counts, speeds, room)
+            counts[rank] = 0
+            continue
+        while counts[rank] < min(fewest, limits[rank]) and max(counts) > fewest:
+            donors = (each for each in ranks if counts[each] > fewest)
+            counts[max(donors, key=lambda each: speeds[each].seconds(counts[each]))] -= 1
+            counts[rank] += 1
+        optional = [each for each in ranks if counts[each] and each != rank and each not in required]
+        if counts[rank] < fewest and optional and counts[rank] + counts[optional[0]] <= limits[rank]:
+            counts[rank] += counts[optional[0]]  # That rank has none to spare, so it gives up all of them.
+            counts[optional[0]] = 0
     return tuple(counts)
 
 

@@ -17,6 +17,8 @@ from trainingkit.core.logging import Detail
 from trainingkit.device import is_gpu
 from trainingkit.parallel.stage_partition import StagePartition
 from trainingkit.recovery.all_ranks import on_all_ranks
+from trainingkit.sync.control import max_over_ranks
+from trainingkit.sync.modes.hidden import has_stateful_buffers
 from trainingkit.trainer.balance.dealer import Dealer
 from trainingkit.trainer.balance.history import SpeedHistory, WorkerFile
 from trainingkit.trainer.balance.known_speeds import (
@@ -45,6 +47,7 @@ def make_balance(
     stages: StagePartition | None = None,
     may_idle: Collection[int] = (),
     is_dealt: bool = False,
+    has_batch_norm: bool = False,
 ) -> Dealer:
     """Create the load balancer for this session. Every rank must call this.
 
@@ -53,6 +56,7 @@ def make_balance(
         stages: The stage partition, if the model is pipeline-parallel.
         may_idle: The result of `ranks_that_may_idle`.
         is_dealt: Whether the gradient source deals the samples, so that no loader has to be balanced.
+        has_batch_norm: Whether a rank needs several samples if it has any.
 
     Raises:
         ConfigError: If manual shares do not match the number of ranks. A resumed run uses equal shares instead.
@@ -63,7 +67,7 @@ def make_balance(
     if config.membership.drop_slow and not can_measure:
         notify("balance", DROPS_NOTHING if session.mesh is None else DROPS_NO_REPLICA)
     if session.mesh is not None:
-        return _mesh_balance(session, config, stages, notify)
+        return _mesh_balance(session, config, stages, notify, has_batch_norm=has_batch_norm)
     if session.data_per_host:
         setting = NO_BALANCE
     elif not isinstance(setting, str) and len(setting) != ranks:
@@ -81,10 +85,18 @@ def make_balance(
     if ranks == 1 and not by_length:
         setting = NO_BALANCE
     elif can_measure and (ranks > 1 or setting == AUTO_BALANCE):
-        return _adaptive_balance(session, config, notify, may_idle, by_length=by_length)
+        return _adaptive_balance(session, config, notify, may_idle, by_length=by_length, has_batch_norm=has_batch_norm)
     if not by_length:
         may_idle = ()  # With fixed shares of `batch.size`, every rank keeps a sample.
-    return Dealer(setting, rank=session.rank, ranks=ranks, may_idle=may_idle, by_length=by_length, notify=notify)
+    return Dealer(
+        setting,
+        rank=session.rank,
+        ranks=ranks,
+        may_idle=may_idle,
+        by_length=by_length,
+        has_batch_norm=has_batch_norm,
+        notify=notify,
+    )
 
 
 def _adaptive_balance(
@@ -94,6 +106,7 @@ def _adaptive_balance(
     may_idle: Collection[int],
     *,
     by_length: bool,
+    has_batch_norm: bool,
 ) -> Dealer:
     """Create a balancer that measures rank speeds. "auto" needs only one collective, which keeps regrouping fast."""
     host, device = local_hardware(session)
@@ -117,6 +130,7 @@ def _adaptive_balance(
         history=SpeedHistory(tokens[0], records, kinds, file),
         may_idle=may_idle,
         by_length=by_length,
+        has_batch_norm=has_batch_norm,
         batch_growth=batch_growth_meter(session.device, sharing=hosts.count(host), budget=config.memory.budget_bytes),
         name=lambda rank: f"rank {rank} ({hosts[rank]})",
         notify=notify,
@@ -150,17 +164,21 @@ def handle_straggler(
 def ranks_that_may_idle(model: nn.Module, ranks: int, *, is_script: bool = False) -> range:
     """Return the ranks that can skip this model's forward pass.
 
-    A script's loop body needs a real batch, and SyncBatchNorm communicates in the forward pass. Other buffers, such as
-    BatchNorm's statistics, are those of rank 0.
+    A script's loop body needs a real batch, and SyncBatchNorm communicates in the forward pass. Buffers that are not
+    estimated from the whole batch are those of rank 0.
     """
     if ranks < 2 or is_script or any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
         return range(0)
-    has_buffers = not model.state_dict().keys().isdisjoint(name for name, _ in model.named_buffers())
-    return range(1 if has_buffers else 0, ranks)
+    return range(1 if has_stateful_buffers(model) else 0, ranks)
 
 
 def _mesh_balance(
-    session: Session, config: KitConfig, partition: StagePartition | None, notify: Callable[[str, str], None]
+    session: Session,
+    config: KitConfig,
+    partition: StagePartition | None,
+    notify: Callable[[str, str], None],
+    *,
+    has_batch_norm: bool,
 ) -> ReplicaBalancer:
     """Create the balancer that moves samples between split replicas, and blocks between the stages of a pipeline."""
     assert session.mesh is not None
@@ -179,6 +197,8 @@ def _mesh_balance(
     if partition is not None:
         reason = explain_partition(partition, config.balance)
         session.record_decision(0, PARTITION_CHOICE, list(partition.blocks), reason)
+        # Only some stages may have BatchNorm, but all must split the batch alike.
+        has_batch_norm = any(max_over_ranks(session.control_group, [has_batch_norm]))
 
     places = gather_rank_hardware(session) if is_adaptive else [local_hardware(session)] * degrees.ranks
     hosts = [host for host, _ in places]
@@ -187,7 +207,9 @@ def _mesh_balance(
         by_rank = known_speeds(session, config.balance, hosts, SpeedCache(name_workers(places)))
         known = by_rank and _slowest_per_replica(by_rank, degrees.replicate)
     if partition is None or not (is_adaptive and partition.known):
-        return ReplicaBalancer(setting, degrees, rank=session.rank, hosts=hosts, known=known, notify=notify)
+        return ReplicaBalancer(
+            setting, degrees, rank=session.rank, hosts=hosts, known=known, has_batch_norm=has_batch_norm, notify=notify
+        )
     has_adapters = isinstance(config, Recipe) and config.lora.rank > 0
     return StageBalancer(
         session,
@@ -196,6 +218,7 @@ def _mesh_balance(
         known=known,
         notify=notify,
         budget=config.memory.budget_bytes,
+        has_batch_norm=has_batch_norm,
         can_move=has_adapters or active_agent() is None or session.disks.shared,
     )
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, Collection, Sequence
 from typing import Protocol, runtime_checkable
 
 from trainingkit.core.errors import StepError
-from trainingkit.trainer.balance.batch_split import Speed, Work, split_batch
+from trainingkit.trainer.balance.batch_split import Speed, Work, split_batch, without_tiny_shares
 from trainingkit.trainer.balance.spare_memory import READ_INTERVAL_S
 
 
@@ -41,6 +41,7 @@ class CountedBatches:
     Args:
         batch_growth: Returns the factor by which this rank's batch could grow. None means that a larger batch needs no
             more memory.
+        has_batch_norm: Whether a rank needs several samples if it has any.
 
     Attributes:
         loader: The loader of the current pass. A later one may replace it if its global batch is the same.
@@ -49,8 +50,15 @@ class CountedBatches:
     """
 
     def __init__(
-        self, loader: SplittableLoader, rank: int, ranks: int, batch_growth: Callable[[], float] | None
+        self,
+        loader: SplittableLoader,
+        rank: int,
+        ranks: int,
+        batch_growth: Callable[[], float] | None,
+        *,
+        has_batch_norm: bool = False,
     ) -> None:
+        self._has_batch_norm = has_batch_norm
         self.loader = loader
         self.next_sizes = tuple(loader.counts)
         self.own_limit = math.inf
@@ -62,7 +70,7 @@ class CountedBatches:
         self._fitting: Sequence[float] = (self._equal_size,) * ranks
         self._limits: Sequence[float] = (math.inf,) * ranks
         self._speeds: Sequence[Speed] = (Speed(1.0),) * ranks
-        self._optional: set[int] = set()
+        self._required = frozenset(range(ranks))
         self._steps = 0
         self._measured_size = 0
         self._measured_s = -math.inf
@@ -81,7 +89,7 @@ class CountedBatches:
     def deal_by(self, speeds: Sequence[Speed], required: frozenset[int], _slack_s: float = 0.0) -> None:
         """Split the next batches by these speeds. The ranks in `required` get at least one sample."""
         self._speeds = speeds
-        self._optional = set(range(len(speeds))) - required
+        self._required = required
         self._deal()
 
     def measure_fitting_size(self) -> float:
@@ -104,7 +112,7 @@ class CountedBatches:
 
     def wanted_sizes(self, speeds: Sequence[Speed], required: Collection[int]) -> tuple[int, ...]:
         """Return the batch sizes that `deal_by` approaches as far as memory allows."""
-        return split_batch(self.global_batch, speeds, self._limits, optional=set(range(len(speeds))) - set(required))
+        return self._split(speeds, self._limits, required)
 
     def set_fitting_sizes(self, sizes: Sequence[float]) -> None:
         """Set each rank's result of `measure_fitting_size`, for the next call of `deal_by`."""
@@ -140,5 +148,9 @@ class CountedBatches:
         limits = list(map(min, self._limits, self._fitting))
         if sum(limits) < self.global_batch:
             limits = self._limits  # A rank has run out of memory, so the others must try more than is known to fit.
-        self.next_sizes = split_batch(self.global_batch, self._speeds, limits, optional=self._optional)
+        self.next_sizes = self._split(self._speeds, limits, self._required)
         self.loader.deal(self.next_sizes)
+
+    def _split(self, speeds: Sequence[Speed], limits: Sequence[float], required: Collection[int]) -> tuple[int, ...]:
+        counts = split_batch(self.global_batch, speeds, limits, optional=set(range(len(speeds))).difference(required))
+        return without_tiny_shares(counts, speeds, required, limits) if self._has_batch_norm else counts

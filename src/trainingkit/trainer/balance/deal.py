@@ -20,7 +20,7 @@ import numpy as np
 from torch import nn
 
 from trainingkit.models.parameters import embeddings, head, parameter_ids
-from trainingkit.trainer.balance.batch_split import MIN_WEIGHT, Speed, Work
+from trainingkit.trainer.balance.batch_split import MIN_WEIGHT, Speed, Work, without_tiny_shares
 
 MAX_REFINED_SHARE = 64
 """With more samples per rank, the greedy deal is within about 1% of the best, and is not refined."""
@@ -130,6 +130,27 @@ def deal(
     return [sorted(share) for share in shares]
 
 
+def move_tiny_shares(
+    shares: Sequence[Sequence[int]],
+    speeds: Sequence[Speed],
+    required: Collection[int],
+    excluded: Collection[tuple[int, int]] = (),
+) -> list[list[int]]:
+    """Move samples so that the shares have the sizes of `without_tiny_shares`. See `deal` for the arguments.
+
+    >>> move_tiny_shares([[2], [0, 1, 3]], [Speed(3.0), Speed(1.0)], required=[])
+    [[], [0, 1, 2, 3]]
+    """
+    counts = without_tiny_shares([len(share) for share in shares], speeds, required)
+    moved = [list(share[:count]) for share, count in zip(shares, counts, strict=True)]
+    forbidden = set(excluded)
+    for owner, share in enumerate(shares):
+        for sample in share[counts[owner] :]:
+            lacking = (rank for rank, count in enumerate(counts) if len(moved[rank]) < count)
+            moved[next((rank for rank in lacking if (rank, sample) not in forbidden), owner)].append(sample)
+    return [sorted(share) for share in moved]
+
+
 def too_long(lengths: Sequence[int], longest: Sequence[float]) -> tuple[tuple[int, int], ...]:
     """Return the (rank, sample) pairs that exceed the rank's length limit. Ranks with the highest limit are exempt.
 
@@ -234,6 +255,7 @@ class MicroBatchLimit:
         samples: The most samples in a micro-batch.
         fewest: The number of micro-batches into which a rank divides its samples at least, if it has that many.
         fitting: The most tokens that fit in memory. A padding token counts as `padding_cost` of one.
+        has_batch_norm: Whether the model needs several samples in a micro-batch.
     """
 
     tokens: float = math.inf
@@ -241,6 +263,7 @@ class MicroBatchLimit:
     fewest: int = 1
     fitting: float = math.inf
     padding_cost: float = 1.0
+    has_batch_norm: bool = False
 
     def rows(self, lengths: Sequence[int]) -> int:
         """Return how many of the first samples fit in a micro-batch. Their lengths must not increase."""
@@ -259,9 +282,12 @@ class MicroBatchLimit:
         >>> MicroBatchLimit(tokens=100).group([50, 10, 120, 45, 20])
         [[4, 1], [0, 3], [2]]
         """
-        most = max(1, len(lengths) // self.fewest)
+        most = max(2 if self.has_batch_norm else 1, len(lengths) // self.fewest)
         if len(set(lengths)) == 1:  # Even sizes avoid a remainder of one sample, which BatchNorm may refuse.
-            count = math.ceil(len(lengths) / min(most, self.rows(lengths)))
+            size = min(most, self.rows(lengths))
+            count = math.ceil(len(lengths) / size)
+            if self.has_batch_norm and size == 2:  # An odd share needs one micro-batch of three.
+                count = len(lengths) // 2
             return [each.tolist() for each in np.array_split(np.arange(len(lengths)), count)]
         remaining = sorted(range(len(lengths)), key=lambda each: -lengths[each])
         ordered = [lengths[each] for each in remaining]

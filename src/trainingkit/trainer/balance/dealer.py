@@ -87,7 +87,7 @@ class Dealer(Balancer):
 
     Args:
         by_length: Whether the run has a `GlobalLoader`. Otherwise samples are dealt by count.
-        batch_growth: See `CountedBatches`.
+        batch_growth, has_batch_norm: See `CountedBatches`.
         options: The other arguments of `Balancer`.
 
     Attributes:
@@ -104,6 +104,7 @@ class Dealer(Balancer):
         may_idle: Collection[int] = (),
         by_length: bool = True,
         batch_growth: Callable[[], float] | None = None,
+        has_batch_norm: bool = False,
         **options: Any,
     ) -> None:
         tracker = SpeedTracker(ranks, may_idle, rank) if is_adaptive_split(setting) else None
@@ -111,6 +112,7 @@ class Dealer(Balancer):
         self.by_length = by_length
         self._exchanges_limits = by_length or tracker is not None  # Fixed shares by count ignore the ranks' memory.
         self._batch_growth = batch_growth
+        self._has_batch_norm = has_batch_norm
         self.speeds = (Speed(1.0),) * ranks
         self.longest: Sequence[float] = (math.inf,) * ranks
         self._own_longest = math.inf
@@ -144,6 +146,11 @@ class Dealer(Balancer):
         if self._counted is not None:
             return self._counted.work is None
         return self._dealt is not None and self._dealt.latest is not None and self._dealt.latest.work is None
+
+    @property
+    def splits_unequally(self) -> bool:
+        """Whether samples are dealt by count, and the ranks' next batches differ in size. All ranks agree on this."""
+        return self._counted is not None and len(set(self._counted.next_sizes)) > 1
 
     @property
     def can_shrink_batch(self) -> bool:
@@ -334,7 +341,9 @@ class Dealer(Balancer):
 
     def _begin_counting(self, sizes: SplittableLoader, group: dist.ProcessGroup | None) -> SplitChange | None:
         if self._counted is None or self._counted.global_batch != sizes.global_batch:
-            self._counted = CountedBatches(sizes, self._rank, self._ranks, self._batch_growth)
+            self._counted = CountedBatches(
+                sizes, self._rank, self._ranks, self._batch_growth, has_batch_norm=self._has_batch_norm
+            )
         self._counted.loader = sizes  # A script wraps its loader in every epoch, and the ranks keep their limits.
         return self._begin_dealing(group)
 

@@ -39,6 +39,7 @@ from trainingkit.trainer.balance.deal import (
     Hosts,
     MicroBatchLimit,
     deal,
+    move_tiny_shares,
     next_leads,
     too_long,
 )
@@ -234,6 +235,7 @@ class GlobalLoader(Loader):
             hosts=self._hosts,
         )
         speeds, hosts = group.speeds, group.hosts
+        has_batch_norm = self.limit.has_batch_norm
         level = (0.0,) * len(speeds)
         withheld = tuple(itertools.product(self._excluded, range(samples)))
         slack_s = MAX_HOST_LEAD * step_s(ideal_shares(samples, self._speeds), self._speeds) if hosts else self._slack_s
@@ -245,6 +247,8 @@ class GlobalLoader(Loader):
             costs: tuple[Work, ...], leads: tuple[float, ...], excluded: tuple[tuple[int, int], ...]
         ) -> tuple[list[int], tuple[float, ...]]:
             shares = deal(costs, speeds, group.required, leads, excluded, hosts, group.refinements)
+            if has_batch_norm:
+                shares = move_tiny_shares(shares, speeds, group.required, excluded)
             if order.is_sorted:  # Its samples cost the same, and a contiguous slice of them needs the fewest shards.
                 ends = itertools.accumulate(map(len, shares))
                 shares = [list(range(end - len(share), end)) for share, end in zip(shares, ends, strict=True)]

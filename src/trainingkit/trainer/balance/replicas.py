@@ -45,6 +45,7 @@ class ReplicaBalancer(Dealer):
         rank: int,
         hosts: Sequence[str],
         known: KnownSpeeds | None = None,
+        has_batch_norm: bool = False,
         notify: Callable[[str, str], None],
     ) -> None:
         size = degrees.ranks // degrees.replicate
@@ -59,6 +60,7 @@ class ReplicaBalancer(Dealer):
             by_length=False,
             name=name_replica,
             known=known,
+            has_batch_norm=has_batch_norm,
             notify=notify,
         )
         self._replica_size = size

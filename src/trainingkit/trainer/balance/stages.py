@@ -308,12 +308,21 @@ class StageBalancer(ReplicaBalancer):
         known: KnownSpeeds | None = None,
         notify: Callable[[str, str], None],
         budget: int | None = None,
+        has_batch_norm: bool = False,
         can_move: bool = True,
     ) -> None:
         assert session.mesh is not None
         self._hosts = [host for host, _ in places]
         degrees = session.mesh.degrees
-        super().__init__(AUTO_BALANCE, degrees, rank=session.rank, hosts=self._hosts, known=known, notify=notify)
+        super().__init__(
+            AUTO_BALANCE,
+            degrees,
+            rank=session.rank,
+            hosts=self._hosts,
+            known=known,
+            has_batch_norm=has_batch_norm,
+            notify=notify,
+        )
         self._session = session
         self._places = degrees.pipeline_places
         self._partition = partition

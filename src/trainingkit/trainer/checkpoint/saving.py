@@ -41,6 +41,7 @@ class SaveCoordinator:
     Args:
         journal: None if the journal is off.
         loop_state: Returns this rank's data position and other JSON state.
+        loop_tensors: Returns the tensors of this rank's loop, which only snapshots store.
 
     Attributes:
         changed: Whether the model has changed outside a step since the last snapshot.
@@ -56,6 +57,7 @@ class SaveCoordinator:
         state: TrainState,
         loop_state: Callable[[], dict[str, Any]],
         weights: GuardDriver,
+        loop_tensors: Callable[[], dict[str, Any]],
     ) -> None:
         self._weights = weights
         self._recorded_writes = 0
@@ -65,6 +67,7 @@ class SaveCoordinator:
         self._events = events
         self._state = state
         self._loop_state = loop_state
+        self._loop_tensors = loop_tensors
         self._due: Callable[[], None] | None = None
         self._held_record: Callable[[], None] | None = None
         self._holds_records = isinstance(state.rate, PlateauSchedule)
@@ -290,5 +293,5 @@ class SaveCoordinator:
 
     def _snapshot_state(self) -> dict[str, Any]:
         self._checkpointer.finish_update()
-        state = self._loop_state() | {TENSORS: self._state.kept.tensors()} | data_digest(self._state.data)
+        state = self._loop_state() | {TENSORS: self._loop_tensors()} | data_digest(self._state.data)
         return state | ({} if self._journal is None else {MARK: self._journal.mark})

@@ -27,6 +27,7 @@ from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.buffers import ModelBuffers
 from trainingkit.trainer.state.control import Collectives
 from trainingkit.trainer.state.phases import GradientClock
+from trainingkit.trainer.state.statistics import StepStatistics
 from trainingkit.trainer.state.step_result import MicroBatch
 from trainingkit.trainer.state.train_state import TrainState
 from trainingkit.trainer.state.update import clear_gradients
@@ -123,6 +124,7 @@ class Accumulator:
         buffers: ModelBuffers,
         collectives: Collectives,
         *,
+        statistics: StepStatistics,
         start_control: Callable[[list[torch.Tensor]], None],
         measures_own_norm: bool,
     ) -> None:
@@ -131,6 +133,7 @@ class Accumulator:
         self.kind = SynchronousStep(state, sync, buffers)
         self.is_retry = False
         self.buffers = buffers
+        self.statistics = statistics
         self.clock = state.clock
         self.start_control = start_control
         self._state = state
@@ -195,6 +198,8 @@ class Accumulator:
         """Start a step of this kind."""
         self.kind = kind
         self.is_retry = is_retry
+        if self._sync.ranks > 1:  # Only then can the shares become unequal.
+            self.statistics.check_batch_norm()
         if self._gradient_clock is not None:
             self._gradient_clock.hook_new_parameters()
 
@@ -254,6 +259,7 @@ class Accumulator:
     def discard(self) -> None:
         """Restore the buffers, and drop the gradient and its totals."""
         self.buffers.restore()
+        self.statistics.discard()
         clear_gradients(self._state.optimizer)
         self.reset_totals()
 

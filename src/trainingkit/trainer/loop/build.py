@@ -22,6 +22,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import print_line
 from trainingkit.core.topology import Topology
 from trainingkit.device import device_clock
+from trainingkit.models.batch_norm import has_batch_norm
 from trainingkit.optim import muon_adamw
 from trainingkit.optim.muon_adamw import MuonAdamW
 from trainingkit.parallel.mesh_replica import MeshReplica
@@ -99,7 +100,13 @@ def build_state(
     may_idle = ranks_that_may_idle(model, replicas, is_script=driver.runs_user_code)
     stages = parallel.stages if parallel else None
     balance = make_balance(
-        session, config, events.defer, stages=stages, may_idle=may_idle, is_dealt=driver.deals_samples
+        session,
+        config,
+        events.defer,
+        stages=stages,
+        may_idle=may_idle,
+        is_dealt=driver.deals_samples,
+        has_batch_norm=has_batch_norm(model),
     )
     bf16_updates = make_updates(
         optimizer,

@@ -7,8 +7,10 @@ only send NaN, and the guards decide.
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
@@ -154,6 +156,8 @@ class LossSource:
         fitted = NULL_CONTEXT
         if self._fitter is not None and not (is_idle or self.out_of_memory.caught):
             fitted = self._fitter.plan(micro_batch.batch, in_fp32=accumulator.is_retry)
+        if accumulator.statistics.is_active:
+            fitted = self._collecting_statistics(micro_batch, fitted)
         with fitted, detect_lost_peers(), self._sync.micro_batch(last=is_last), self._state.compute.weights():
             loss = self._compute_loss(micro_batch, is_idle=is_idle)
             scaled_loss = self._prepare_backward(loss, is_last=is_last)
@@ -195,6 +199,14 @@ class LossSource:
         self._earlier = ()
         if self._chunked_heads:
             self._expire_logits()
+
+    @contextlib.contextmanager
+    def _collecting_statistics(self, micro_batch: MicroBatch, fitted: AbstractContextManager[Any]) -> Iterator[None]:
+        """Collect the model's statistics of one micro-batch, within the context that fits it into memory."""
+        is_whole_batch = self._micro_batch_count == 1 and not self._has_peers
+        statistics = self._accumulator.statistics
+        with fitted, statistics.collecting(counts=micro_batch.weight != 0, is_whole_batch=is_whole_batch):
+            yield
 
     def _compute_loss(self, micro_batch: MicroBatch, *, is_idle: bool) -> torch.Tensor:
         """Return the loss, and count its weight. A rank without a loss returns NaN, and still joins the exchange."""

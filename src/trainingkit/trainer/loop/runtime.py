@@ -46,7 +46,8 @@ from trainingkit.trainer.state.buffers import ModelBuffers
 from trainingkit.trainer.state.control import Collectives, Control, StopRequest
 from trainingkit.trainer.state.guard_driver import GuardDriver
 from trainingkit.trainer.state.rng import set_random_state
-from trainingkit.trainer.state.train_state import TrainState
+from trainingkit.trainer.state.statistics import STATISTICS_KEY, StepStatistics
+from trainingkit.trainer.state.train_state import TENSORS, TrainState
 
 USUAL_WEIGHT_KEY = "usual_weight"
 
@@ -125,7 +126,16 @@ class Runtime:
         self.replica_hosts = tuple(map(tuple, details["islands"])) if details.get("host_replicas") else ()
         owners = details.get("owners")
         state.owned_share = (session.rank in owners) / len(owners) if owners else None
-        self.buffers = ModelBuffers(state.model, buffer_group)
+        self.statistics = StepStatistics(
+            state.model,
+            # The replicas' own group may be busy with gradients.
+            session.control_group if state.parallel is None else buffer_group,
+            state.moving_moments,
+            # With equal shares, a script's statistics are those of DDP.
+            merges_batch_norm=lambda: not state.driver.runs_user_code or state.balance.splits_unequally,
+            deadline=self.deadline,
+        )
+        self.buffers = ModelBuffers(state.model, buffer_group, self.statistics)
         self.weights = GuardDriver(state, self.sync, session.control_group, partial(events.notify, "sync"))
         self.backlog = backlog
         with contextlib.ExitStack() as on_error:  # a rank may be lost now, and another runtime be built later
@@ -134,7 +144,14 @@ class Runtime:
             self.checkpointer = Checkpointer(session, state, self.sync, events.defer)
             self.journal = open_journal(session, state, self.sync, self.buffers, events.defer)
             self.saving = SaveCoordinator(
-                self.checkpointer, self.journal, self.buffers, events, state, self._loop_state, self.weights
+                self.checkpointer,
+                self.journal,
+                self.buffers,
+                events,
+                state,
+                self._loop_state,
+                self.weights,
+                self._loop_tensors,
             )
             on_error.callback(self.saving.close)
             self.rollback = RollbackPlanner(session, state, self.checkpointer, events.notify)
@@ -146,6 +163,7 @@ class Runtime:
                 self.sync,
                 self.buffers,
                 self.collectives,
+                statistics=self.statistics,
                 guards=make_guards(state, session, self.collectives, events, self.rollback, fitter, stop, self.sync),
                 faults=FaultGuard(state, session, self.sync, events, fitter) if has_replicas else None,
                 stop=stop,
@@ -204,7 +222,9 @@ class Runtime:
             state.config = with_total_steps(state.config, state.data, self.session, step=replayed.step, replayed=span)
             state.resize(self.session.data_ranks)
         if start.state is not None:
+            statistics = (start.state.get(TENSORS) or {}).pop(STATISTICS_KEY, {})
             state.restore(start.step, start.state)
+            self.statistics.load_state_dict(statistics, self._describe_place())
             self.engine.restore_previous_weight(
                 self.collectives.gather(start.state.get(USUAL_WEIGHT_KEY, 0.0), doing="resuming")[0]
             )
@@ -226,6 +246,7 @@ class Runtime:
         has_written = self.weights.share_writes()
         with detect_lost_peers():
             changed = self.weights.end_without_merge() or self.sync.settle()
+        self.statistics.merge()
         self._state.job_clock.lose_since(began_s)
         sent = int(self.sync.stats().get("sent_bytes", 0)) - sent_before
         if sent and is_final:  # no step's record includes these
@@ -264,6 +285,7 @@ class Runtime:
         self.weights.close()
         self.saving.close()
         self.engine.close()
+        self.statistics.close()
 
     def _relieve_late_hosts(self, late_hosts: LateHosts, metrics: StepMetrics, control: Control) -> None:
         balance = self._state.balance
@@ -284,6 +306,15 @@ class Runtime:
     def _loop_state(self) -> dict[str, Any]:
         usual = self.engine.previous_weight
         return self._state.state_dict() | ({USUAL_WEIGHT_KEY: usual} if usual else {})
+
+    def _loop_tensors(self) -> dict[str, Any]:
+        statistics = self.statistics.state_dict(self._describe_place())
+        return self._state.kept.tensors() | ({STATISTICS_KEY: statistics} if statistics else {})
+
+    def _describe_place(self) -> str:
+        session = self.session
+        layout = session.world_size if session.mesh is None else session.mesh.degrees
+        return f"step {self._state.step}, rank {session.rank} of {layout}"
 
 
 @contextlib.contextmanager

@@ -48,6 +48,7 @@ from trainingkit.trainer.state.control import (
     StopRequest,
 )
 from trainingkit.trainer.state.guard_driver import GuardDriver
+from trainingkit.trainer.state.statistics import StepStatistics
 from trainingkit.trainer.state.step_result import Attempt, StepResult
 from trainingkit.trainer.state.train_state import TrainState
 from trainingkit.trainer.state.update import clear_gradients
@@ -87,6 +88,7 @@ class StepEngine:
         buffers: ModelBuffers,
         collectives: Collectives,
         *,
+        statistics: StepStatistics,
         guards: Sequence[StepGuard],
         faults: FaultGuard | None,
         stop: StopRequest,
@@ -111,6 +113,7 @@ class StepEngine:
         self._session = session
         self._sync = sync
         self._buffers = buffers
+        self._statistics = statistics
         self._collectives = collectives
         self._guards = guards if faults is None else [*guards, faults]
         if sync.has_neighbors:
@@ -144,6 +147,7 @@ class StepEngine:
             sync,
             buffers,
             collectives,
+            statistics=statistics,
             start_control=self._start_control_all_reduce,
             measures_own_norm=faults is not None and faults.has_other_hosts,
         )
@@ -217,6 +221,8 @@ class StepEngine:
             loss = mean_loss(totals.losses, totals.denominators)
         else:
             loss, totals.tokens = readback.wait()
+        if self._statistics.is_active and not self._accumulator.kind.is_local:
+            self._sum_statistics()
         self._session.check_peers(exchanged=not self._accumulator.has_own_gradient)
         attempt = Attempt(
             step=state.step + 1,
@@ -238,6 +244,13 @@ class StepEngine:
             if control.weight and not self.loss_source.has_loss_in_backward:
                 attempt.global_loss = control.weighted_loss / control.weight
         return attempt
+
+    def _sum_statistics(self) -> None:
+        began = self._clock.mark()
+        self._clock.add(("update",), self._update_began, began)  # Clipping has been part of the update.
+        with self._clock.phase("stall"):
+            self._statistics.sum_step()
+        self._update_began = self._clock.mark()
 
     def _ask_guards(self, attempt: Attempt) -> Verdict:
         verdict: Verdict = COMMIT
@@ -270,6 +283,7 @@ class StepEngine:
             clock.move("update", "stall", stats.waited_s)
         for phase, seconds in stats.exposed.items():
             clock.move("stall", phase, seconds)
+        self._end_statistics(is_committed=not is_skipped)
         self._accumulator.reset_totals()
         if skip_reason is not None:
             self._buffers.discard_backup()
@@ -300,6 +314,15 @@ class StepEngine:
             factors=state.clipper.factors,
             is_hidden=self._accumulator.kind.is_hidden,
         )
+
+    def _end_statistics(self, *, is_committed: bool) -> None:
+        if not self._statistics.is_active:
+            return
+        if not self._accumulator.kind.is_local:
+            self._statistics.end_step(is_committed=is_committed, lag=None)
+            return
+        with self._clock.phase("stall"):
+            self._statistics.end_step(is_committed=is_committed, lag=self._sync.message_lag)
 
     def _update_together(self, *, is_skipped: bool) -> bool:
         """Update after the ranks of this split replica have voted. Until then, the state is still intact."""
@@ -351,6 +374,7 @@ class StepEngine:
         if self._channel.single_process:
             return self._channel.wait()
         with self._clock.phase("stall"):
+            self._statistics.wait()  # These sums use the same group.
             return self._channel.wait()
 
     def close(self) -> None:
@@ -371,7 +395,8 @@ class StepEngine:
         self._buffers.back_up()
         previous = self._accumulator.kind
         hidden = self._hidden if self._hidden is not None and self._hidden.is_next else None
-        if hidden is None and self._needs_buffers():  # the broadcast would queue behind the messages in flight
+        # In a hidden step, the broadcast would queue behind the messages in flight.
+        if hidden is None and self._buffers.must_align(is_local=self._sync.local_steps):
             with self._clock.phase("stall"):
                 self._buffers.align()
         if previous.is_hidden:  # if this step is not hidden too, `begin` waits for the exchange in flight
@@ -388,10 +413,6 @@ class StepEngine:
         self._accumulator.begin_step(kind, is_retry=is_retry)
         if previous.is_local and not self._accumulator.kind.is_local:
             self._state.history.broadcast(self._collectives)
-
-    def _needs_buffers(self) -> bool:
-        """Return whether the next step starts from rank 0's buffers. Evaluations and snapshots always do."""
-        return self._buffers.shared and (not self._sync.local_steps or self._buffers.needed_in_local_steps)
 
     def _start_control_all_reduce(self, losses: list[torch.Tensor]) -> None:
         """Start the asynchronous all-reduce of the loss and the control flags, such as requests to stop or save."""

@@ -54,6 +54,7 @@ from trainingkit.core.failpoints import failpoint
 from trainingkit.core.logging import LOG, Detail, restore_stdout
 from trainingkit.core.units import format_bytes, format_seconds
 from trainingkit.device import is_gpu
+from trainingkit.models.batch_norm import has_batch_norm
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.recovery import attach_tensors, detach_tensors, jsonstate
 from trainingkit.recovery.all_ranks import MAX_RESULT_BYTES
@@ -607,6 +608,7 @@ def resize_state(
         stages=parallel.stages if parallel else None,
         may_idle=ranks_that_may_idle(state.model, 0 if parallel else replicas, is_script=state.driver.runs_user_code),
         is_dealt=state.driver.deals_samples,
+        has_batch_norm=has_batch_norm(state.model),
     )
     spec = state.config.sync.setting.local_steps  # one replica needs that state only for an outer step
     as_local_steps = replicas > 1 or (spec is not None and not spec.every.is_mean)

@@ -21,6 +21,7 @@ from trainingkit.core.logging import Detail
 from trainingkit.data.batch import eval_batches, read_samples, sample_length
 from trainingkit.data.contract import Corpus
 from trainingkit.device import is_gpu
+from trainingkit.models.batch_norm import has_batch_norm
 from trainingkit.models.chunked_loss import LARGE_VOCABULARY
 from trainingkit.models.packing.layout import shared_prefix
 from trainingkit.models.parameters import head, parameter_ids
@@ -93,15 +94,16 @@ def micro_batch_limit(recipe: Recipe, costs: ModelCosts, model: nn.Module, devic
     """Return the bounds on the micro-batches of `model` that apply however much memory is free."""
     if any(isinstance(module, nn.SyncBatchNorm) for module in model.modules()):
         return MicroBatchLimit()  # Its forward communicates, so all ranks need the same number of micro-batches.
+    limit = MicroBatchLimit(fewest=recipe.step.accumulate, has_batch_norm=has_batch_norm(model))
     if recipe.batch.has_size:
-        return MicroBatchLimit(samples=recipe.batch.size, fewest=recipe.step.accumulate)
+        return replace(limit, samples=recipe.batch.size)
     if is_gpu(device):
         tokens = MAX_GPU_TOKENS
     elif (stream := weight_stream(model)) is not None and stream.streamed_bytes:
         tokens = MAX_CPU_TOKENS
     else:
         tokens = min(MAX_CPU_TOKENS, max(MIN_CPU_TOKENS, CPU_ACTIVATION_BYTES // costs.token_bytes))
-    return MicroBatchLimit(tokens=tokens, fewest=recipe.step.accumulate)
+    return replace(limit, tokens=tokens)
 
 
 def make_global_loader(

@@ -1,5 +1,6 @@
-"""Broadcast a model's buffers, such as BatchNorm statistics, from rank 0, and restore them after a skipped step.
+"""Keep a model's buffers equal on all ranks, and restore them after a skipped step.
 
+Those that are estimated from the step's whole batch (`statistics.py`) need no broadcast. The others are rank 0's.
 DDP would broadcast them inside forward, where waiting for a straggler would be timed as computation. Only persistent
 buffers are broadcast; the others, such as masks and rotary tables, are constants.
 """
@@ -19,6 +20,7 @@ from trainingkit.models.parameters import ModuleCache
 from trainingkit.sync.alignment import BufferBroadcast
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.modes.hidden import has_stateful_buffers
+from trainingkit.trainer.state.statistics import StepStatistics
 
 _SHAPE = attrgetter("shape")
 
@@ -37,15 +39,21 @@ class ModelBuffers:
 
     Args:
         group: The ranks that hold the same buffers, or None in a single process.
+        statistics: Updates some of the buffers.
     """
 
-    def __init__(self, model: nn.Module, group: dist.ProcessGroup | None) -> None:
+    def __init__(
+        self, model: nn.Module, group: dist.ProcessGroup | None, statistics: StepStatistics | None = None
+    ) -> None:
+        self._statistics = statistics
         self._model = model
         self._group = group
         self._broadcast = BufferBroadcast()
         parameters = {name for name, _ in model.named_parameters(remove_duplicate=False)}
         self._persistent = set(model.state_dict()) - parameters
-        self._affect_training = self.shared and has_stateful_buffers(model)
+        self._affect_training = group is not None and has_stateful_buffers(model)
+        estimated = set() if statistics is None else set(map(id, statistics.buffers()))
+        self._are_all_estimated = estimated.issuperset(id(each) for each in self._list_persistent().values())
         self._were_aligned = False
         self._module_cache = ModuleCache(model)
         self._backups: list[_Backup] = []
@@ -54,22 +62,24 @@ class ModelBuffers:
         self._reuses_copies = False
         self._in_step = False
 
-    @property
-    def shared(self) -> bool:
-        """Whether there are buffers to broadcast."""
-        return self._group is not None and bool(self._persistent)
-
-    @property
-    def needed_in_local_steps(self) -> bool:
-        """Whether a local step must `align`. BatchNorm needs that only once, in case its statistics are frozen."""
-        return self._affect_training or not self._were_aligned
+    def must_align(self, *, is_local: bool) -> bool:
+        """Return whether the next step must `align` first. Evaluations and snapshots always do."""
+        if self._group is None or not self._persistent:
+            return False
+        if not self._were_aligned:  # Frozen statistics must be equal too.
+            return True
+        if is_local:
+            return self._affect_training
+        return not self._are_all_estimated or (self._statistics is not None and self._statistics.has_unmerged)
 
     def persistent(self) -> dict[str, torch.Tensor]:
         """Return the persistent buffers by name, without copying them."""
-        return {name: b.detach() for name, b in self._model.named_buffers() if name in self._persistent}
+        return {name: buffer.detach() for name, buffer in self._list_persistent().items()}
 
     def align(self) -> None:
-        """Broadcast rank 0's persistent buffers. All ranks call it. Raise PeerLost if a peer has failed."""
+        """Make the persistent buffers equal. All ranks call it. Raise PeerLost if a peer has failed."""
+        if self._statistics is not None:
+            self._statistics.merge()
         if self._group is None or not self._persistent:
             return
         with detect_lost_peers():
@@ -99,6 +109,9 @@ class ModelBuffers:
     def discard_backup(self) -> None:
         """Invalidate the backup at the end of a step."""
         self._in_step = False
+
+    def _list_persistent(self) -> dict[str, torch.Tensor]:
+        return {name: buffer for name, buffer in self._model.named_buffers() if name in self._persistent}
 
     def _allocate_copies(self) -> None:
         live: dict[int, torch.Tensor] = {}

@@ -35,6 +35,7 @@ from trainingkit.trainer.state.flops import FlopCounter
 from trainingkit.trainer.state.lr_schedule import LrSchedule, RecipeSchedule
 from trainingkit.trainer.state.phases import PhaseClock
 from trainingkit.trainer.state.spikes import SpikeDetector
+from trainingkit.trainer.state.statistics import MovingMoments
 from trainingkit.trainer.state.update import Clipper
 
 HISTORY_KEY, PRECISION_KEY = "step", "precision"
@@ -124,6 +125,7 @@ class TrainState:
         obstacles: What the ranks have agreed rules out local steps (`state/guard_driver.py`).
         reported_obstacle: The consequence of those that the user was last told, or "".
         peak_gpu_bytes: The most GPU memory that tensors have taken in any step of this loop.
+        moving_moments: This rank's part of BatchNorm's statistics during local steps.
     """
 
     config: KitConfig
@@ -169,6 +171,7 @@ class TrainState:
     reported_obstacle: str = ""
     peak_gpu_bytes: int = 0
     job_clock: JobClock = field(default_factory=JobClock)
+    moving_moments: MovingMoments = field(default_factory=MovingMoments)
 
     def __post_init__(self) -> None:
         self.set_precision(self.compute, self.scaler)
