@@ -24,6 +24,7 @@ from trainingkit.data.sources.images import ImagesData
 from trainingkit.data.sources.stdlib import StdlibData
 from trainingkit.data.sources.text import TextData
 from trainingkit.data.sources.tokens import TokensData
+from trainingkit.data.text.framing import Framing
 from trainingkit.data.text.tokenizer import find_separator, load_tokenizer
 from trainingkit.models import ModelSection
 from trainingkit.tasks.control_tokens import describe_control_tokens
@@ -32,7 +33,7 @@ from trainingkit.tasks.ignored_labels import ignored_label_warnings
 from trainingkit.tasks.kinds.image_classification import with_plain_processor
 from trainingkit.tasks.kinds.masked_lm import MaskedLM, add_missing_tokens, mask_corpus
 from trainingkit.tasks.overview import Labels, name_list, overview_detail, overview_line, with_sample_preview
-from trainingkit.tasks.pretrained import MAX_SEQ_LEN, Pretrained
+from trainingkit.tasks.pretrained import MAX_SEQ_LEN, Pretrained, special_affixes
 from trainingkit.tasks.registry import COLUMN_SETTINGS, TASKS, TaskInput, choose_task
 from trainingkit.tasks.row_samples import TOKEN_LAYOUT, TokenRows, row_corpus, token_columns
 
@@ -99,7 +100,7 @@ def _open_pretraining_corpus(section: CorpusData, model: Pretrained | None, *, p
             next_step="Use --size, or the configuration of a model such as GPT-2 or BERT. "
             "To keep pretrained weights, use the finetune recipe.",
         )
-    corpus, path = section.open(), section.tokenizer_path()
+    path = section.tokenizer_path()
     if path.is_dir() and (path / "tokenizer_config.json").is_file():
         tokenizer = Pretrained(path, path).tokenizer
     else:
@@ -112,10 +113,14 @@ def _open_pretraining_corpus(section: CorpusData, model: Pretrained | None, *, p
         tokenizer.eos_token = find_separator(load_tokenizer(path), path, None)[0]
     if model is not None and model.family == "encoder":
         add_missing_tokens(tokenizer)
+        prefix, suffix = special_affixes(tokenizer)
+        corpus = section.open_framed(Framing(tuple(prefix), tuple(suffix)))
         # Like RoBERTa, an encoder sees the whole of each window.
         corpus = mask_corpus(corpus, tokenizer).with_info(document_end_id=None)
         corpus = corpus.with_info(objective="masked_lm", model_class=MaskedLM.model_class, vocab_size=len(tokenizer))
     else:
+        # Documents of text start with the BOS token of a prompt. Those of a token folder lack it, so its windows do.
+        corpus = section.open_framed(Framing(tuple(special_affixes(tokenizer)[0])), only_token_folders=True)
         corpus = corpus.with_info(objective="causal_lm", model_class="AutoModelForCausalLM", is_chat=False)
     return dataclasses.replace(corpus, preprocessor=tokenizer)
 

@@ -136,10 +136,7 @@ class Pretrained:
     @cached_property
     def special_affixes(self) -> tuple[list[int], list[int]]:
         """The tokens that the tokenizer adds before and after a text, such as BOS, or [CLS] and [SEP]."""
-        encoded = self.tokenizer("a", return_special_tokens_mask=True)
-        ids = encoded["input_ids"]
-        text = [position for position, special in enumerate(encoded["special_tokens_mask"]) if not special]
-        return (ids[: text[0]], ids[text[-1] + 1 :]) if text else ([], [])
+        return special_affixes(self.tokenizer)
 
     @property
     def label_names(self) -> list[str]:
@@ -161,6 +158,14 @@ class Pretrained:
         contents = [hashlib.sha256(path.read_bytes()).hexdigest() for path in files]
         tokens = [self.tokenizer.get_added_vocab(), self.tokenizer.special_tokens_map]
         return json_digest([transformers.__version__, self.config.model_type, self.vocab_size, contents, tokens])
+
+
+def special_affixes(tokenizer: Any) -> tuple[list[int], list[int]]:
+    """Return the tokens that a tokenizer of transformers adds before and after a text."""
+    encoded = tokenizer("a", return_special_tokens_mask=True)
+    ids = encoded["input_ids"]
+    text = [position for position, special in enumerate(encoded["special_tokens_mask"]) if not special]
+    return (ids[: text[0]], ids[text[-1] + 1 :]) if text else ([], [])
 
 
 def json_digest(value: Any) -> str:

@@ -35,6 +35,7 @@ _SKIPPED_DATA = re.compile(r"^(Skipped \d+ file|Dropped)|were skipped: ")
 _TEXT_KINDS = ("auto", "text", "corpus")
 _WINDOW_SLACK = 2
 """Each split of running text loses the tokens that do not fill a window."""
+_FRAMING_TOKENS = 2
 _CORPUS_TOLERANCE = 0.05
 """How much the tokens between documents, and removed copies of the validation text, may change a corpus's size."""
 
@@ -154,10 +155,22 @@ def _keep_epoch_length(path: Path, samples: int) -> None:
 
 def has_upgraded_samples(run: RunFolder, state: Mapping[str, Any], info: DataInfo) -> bool:
     """Return whether a snapshot's loop `state` refers to the data of `info`, as an earlier release prepared it."""
+    if _had_bare_windows(state, info):
+        return True
     earlier = EarlierData.read(run)
     if earlier is None:
         return False
     return state.get("data_sha256") in (None, earlier.info["sha256"]) and earlier.is_source_of(info)
+
+
+def _had_bare_windows(state: Mapping[str, Any], info: DataInfo) -> bool:
+    """Return whether a corpus's tokens are the same, and make more windows now that special tokens frame each one."""
+    before = ((state.get("feed") or {}).get("loader") or {}).get("length")
+    if not (before and info.seq_len and state.get("data_sha256") == info.sha256):
+        return False
+    most = before * info.seq_len / max(1, info.seq_len - _FRAMING_TOKENS)
+    # Each source, and each shard of a streamed one, rounds its own number of windows.
+    return before < info.train_samples <= most * (1 + _CORPUS_TOLERANCE) + _WINDOW_SLACK
 
 
 def upgrade_loop_state(state: Mapping[str, Any], info: DataInfo) -> dict[str, Any]:

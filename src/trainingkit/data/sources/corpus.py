@@ -22,6 +22,7 @@ from trainingkit.data.remote import listing_once
 from trainingkit.data.sources.tokens import DocumentAttention, TokensData
 from trainingkit.data.text.conversion import TextOptions
 from trainingkit.data.text.documents import Span
+from trainingkit.data.text.framing import Framing
 from trainingkit.data.text.readers import CorpusReader, TokenFolder, choose_reader
 from trainingkit.data.text.shard_cache import ShardCache
 from trainingkit.data.text.token_cache import (
@@ -128,9 +129,17 @@ class CorpusData(HubDatasetSection):
         update["sources"] = [source.model_copy(update=each) for source, each in zip(self.sources, commits, strict=True)]
         return self.model_copy(update=update)
 
-    @listing_once()
     def open(self) -> Corpus:
+        """Return windows of the stored tokens, without special tokens around them. See `open_framed`."""
+        return self.open_framed(Framing())
+
+    @listing_once()
+    def open_framed(self, framing: Framing, *, only_token_folders: bool = False) -> Corpus:
         """Train the tokenizer, and tokenize the text that is not streamed, unless the cache has both.
+
+        Args:
+            framing: The special tokens around each window, which count toward `seq_len`.
+            only_token_folders: Whether the other sources stay as they are, because their documents have the prefix.
 
         Raises:
             DataError: If the data is unreadable or too short, or the tokenizer does not match `vocab_digest`.
@@ -151,9 +160,12 @@ class CorpusData(HubDatasetSection):
             )
         separator_id = folder.manifest.separator_id if folder else find_separator(tokenizer, path, None)[1]
         cache = ShardCache(parse_bytes(self.cache_size, field="data.cache_size"))
-        corpora = [
-            reader.open(tokenizer, separator_id, cache, _others_validation(readers, reader)) for reader in readers
-        ]
+        corpora = []
+        for reader in readers:
+            own = framing if isinstance(reader, TokenFolder) or not only_token_folders else Framing()
+            excluded = _others_validation(readers, reader)
+            windows = reader.open(tokenizer, separator_id, own.text_length(self.seq_len), cache, excluded)
+            corpora.append(own.apply(windows, separator_id))
         corpus = mix_corpora(self.sources, corpora) if self.sources else _with_own_order(corpora[0])
         corpus = corpus.with_info(document_end_id=separator_id if self.document_attention else None)
         if is_one_folder:  # Its digest covers its tokenizer.

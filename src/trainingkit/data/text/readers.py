@@ -38,7 +38,7 @@ from trainingkit.data.text.text_shards import SAMPLED_SHARDS, TextFiles, TextSam
 from trainingkit.data.text.token_cache import cached_tokens
 from trainingkit.data.text.token_folder import MANIFEST_NAME, Split, read_manifest
 from trainingkit.data.text.token_shards import ShardFormat, TokenRange, TokenShards
-from trainingkit.data.text.tokenizer import load_tokenizer, prompt_prefix, vocabulary_size
+from trainingkit.data.text.tokenizer import load_tokenizer, vocabulary_size
 from trainingkit.data.text.whole_text import (
     CorpusFiles,
     CorpusSettings,
@@ -71,8 +71,10 @@ class CorpusReader(Protocol):
         """Return the validation split for `without_copies`, if it is text."""
         ...
 
-    def open(self, tokenizer: Any, separator_id: int, cache: ShardCache, excluded: Sequence[Span]) -> Corpus:
-        """Return the source's windows. The training split is `Streamed` if the source is.
+    def open(
+        self, tokenizer: Any, separator_id: int, seq_len: int, cache: ShardCache, excluded: Sequence[Span]
+    ) -> Corpus:
+        """Return the source's windows of `seq_len` tokens. The training split is `Streamed` if the source is.
 
         Args:
             excluded: The validation text of the other sources. A source of text does not train on copies of it.
@@ -135,7 +137,9 @@ class StreamedText:
         """Return the validation text of the sampled shards."""
         return self._sample.compared_spans()
 
-    def open(self, tokenizer: Any, separator_id: int, cache: ShardCache, excluded: Sequence[Span]) -> Corpus:
+    def open(
+        self, tokenizer: Any, separator_id: int, seq_len: int, cache: ShardCache, excluded: Sequence[Span]
+    ) -> Corpus:
         """Tokenize the validation text, and estimate the number of training tokens."""
         sample, files = self._sample, [*self._train.files, *self._validation.files]
         note_read(file.path for file in files if not is_url(file.path))
@@ -156,7 +160,7 @@ class StreamedText:
             warnings=warnings,
             overview=(*sample.notes, summary),
         )
-        return _streamed_corpus(shards, validation, self._settings.seq_len, separator_id, cache, info)
+        return _streamed_corpus(shards, validation, seq_len, separator_id, cache, info)
 
     @cached_property
     def _sample(self) -> TextSample:
@@ -197,7 +201,9 @@ class TokenFolder:
         """Return no text, because the folder has only tokens."""
         return []
 
-    def open(self, tokenizer: Any, separator_id: int, cache: ShardCache, excluded: Sequence[Span]) -> Corpus:
+    def open(
+        self, tokenizer: Any, separator_id: int, seq_len: int, cache: ShardCache, excluded: Sequence[Span]
+    ) -> Corpus:
         """Check that the folder has this tokenizer, and open its shards."""
         own = load_tokenizer(self.section.tokenizer_folder)
         if own.get_vocab() != tokenizer.get_vocab() or self.manifest.separator_id != separator_id:
@@ -207,19 +213,17 @@ class TokenFolder:
                 found=location(self._files[0]).removesuffix(self._files[0].name),
                 next_step="Build all token folders with the same --tokenizer.",
             )
-        corpus = self._open_stream(cache) if self._streams else self.section.open()
-        warning = (
-            "The tokenizer starts each prompt with a BOS token, which a token folder's documents lack. To train "
-            "that token, pass the original text with --tokenizer."
-        )
-        train = format_count(len(corpus.train) * self.section.seq_len)
-        validation = format_count(len(corpus.validation) * self.section.seq_len)
+        if self._streams:
+            corpus = self._open_stream(seq_len, cache)
+        else:
+            corpus = self.section.model_copy(update={"seq_len": seq_len}).open()
+        train = format_count(len(corpus.train) * seq_len)
+        validation = format_count(len(corpus.validation) * seq_len)
         kind = "a streamed token folder" if self._streams else "a token folder"
         summary = f"Corpus:     {kind}; {train} training and {validation} validation tokens"
-        corpus = corpus.with_overview(summary)
-        return corpus.with_warnings(warning) if prompt_prefix(own) else corpus
+        return corpus.with_overview(summary)
 
-    def _open_stream(self, cache: ShardCache) -> Corpus:
+    def _open_stream(self, seq_len: int, cache: ShardCache) -> Corpus:
         manifest, section = self.manifest, self.section
         if section.validation_path is not None:
             advice = "Remove it to validate on the folder's own split, or set data.stream = 'off'."
@@ -236,7 +240,7 @@ class TokenFolder:
         )
         validation = _read_validation(self._ranges(manifest.validation), cache)
         shards = TokenShards(self._ranges(manifest.train), check=lambda _: None)
-        return _streamed_corpus(shards, validation, section.seq_len, manifest.separator_id, cache, info)
+        return _streamed_corpus(shards, validation, seq_len, manifest.separator_id, cache, info)
 
     def _ranges(self, split: Split) -> list[TokenRange]:
         files = {file.name: file for file in with_versions(self._files)}
@@ -286,7 +290,9 @@ class StoredTokens:
         """Return no text, because the shards have only tokens."""
         return []
 
-    def open(self, tokenizer: Any, separator_id: int, cache: ShardCache, excluded: Sequence[Span]) -> Corpus:
+    def open(
+        self, tokenizer: Any, separator_id: int, seq_len: int, cache: ShardCache, excluded: Sequence[Span]
+    ) -> Corpus:
         """Check the shards' format and tokenizer, and split them."""
         train, head = self._ranges(self._train, tokenizer)
         total = sum(map(len, train))
@@ -322,7 +328,6 @@ class StoredTokens:
             warnings=tuple(warnings),
             overview=(summary,),
         )
-        seq_len = self._settings.seq_len
         if self._streams:
             return _streamed_corpus(TokenShards(train, self._check), validation, seq_len, separator_id, cache, info)
         return language_corpus(token_shards.joined(train), validation, seq_len, info)

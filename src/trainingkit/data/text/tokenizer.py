@@ -174,8 +174,9 @@ def train_bpe(texts: Iterator[str] | Iterator[list[str]], vocab_size: int) -> An
 
 
 def without_added_mask(tokenizer: Any) -> Any:
-    """Return a tokenizer from `train_bpe` as it was before pretraining added `MASK`."""
+    """Return a tokenizer from `train_bpe` as it was before pretraining an encoder added `MASK` and a template."""
     content = json.loads(tokenizer.to_str())
+    content["post_processor"] = None
     content["added_tokens"] = [token for token in content["added_tokens"] if token["content"] != MASK]
     return type(tokenizer).from_str(json.dumps(content))
 

@@ -151,7 +151,9 @@ class WholeText:
         """Return the validation text."""
         return self.text.validation
 
-    def open(self, tokenizer: Any, separator_id: int, cache: ShardCache, excluded: Sequence[Span]) -> Corpus:
+    def open(
+        self, tokenizer: Any, separator_id: int, seq_len: int, cache: ShardCache, excluded: Sequence[Span]
+    ) -> Corpus:
         """Tokenize the text, unless the cache has its tokens."""
         text = self.text
         if excluded:
@@ -175,7 +177,7 @@ class WholeText:
             warnings=warnings,
             overview=(*text.notes, summary),
         )
-        return language_corpus(train, validation, self._settings.seq_len, info)
+        return language_corpus(train, validation, seq_len, info)
 
     @cached_property
     def text(self) -> CorpusText:

@@ -12,6 +12,7 @@ from trainingkit.data.contract import IGNORED, Corpus, Padding, Sample, Source
 from trainingkit.data.mixture import Mixture
 from trainingkit.data.text.tokenizer import KNOWN_MASKS, MASK
 from trainingkit.tasks.overview import with_sample_preview
+from trainingkit.tasks.pretrained import special_affixes
 from trainingkit.tasks.registry import TASKS, Task, TaskInput
 from trainingkit.tasks.row_samples import pretokenized_corpus
 from trainingkit.tasks.text_windows import window_corpus
@@ -41,12 +42,22 @@ class MaskedLM(Task):
 
 
 def add_missing_tokens(tokenizer: Any) -> None:
-    """Give a tokenizer for pretraining a mask token and a padding token. The vocabulary grows by at most one."""
+    """Give a tokenizer for pretraining the special tokens of an encoder. The vocabulary grows by at most one."""
+    from tokenizers import AddedToken, processors
+    from transformers import PreTrainedTokenizerFast
+
     if tokenizer.mask_token is None:
         known = next((name for name in KNOWN_MASKS if name in tokenizer.get_vocab()), MASK)
-        tokenizer.add_special_tokens({"mask_token": known})
+        # A masked token includes the space before its word, so a prompt's mask must absorb that space too.
+        tokenizer.add_special_tokens({"mask_token": AddedToken(known, lstrip=True, special=True)})
     if tokenizer.pad_token is None:
         tokenizer.pad_token = tokenizer.eos_token
+    # A classifier reads the first position, which must not hold text. Other classes rebuild their template on loading.
+    if not any(special_affixes(tokenizer)) and type(tokenizer) is PreTrainedTokenizerFast:
+        end = tokenizer.eos_token
+        tokenizer.backend_tokenizer.post_processor = processors.TemplateProcessing(
+            single=[end, "$A", end], pair=[end, "$A", end, "$B", end], special_tokens=[(end, tokenizer.eos_token_id)]
+        )
 
 
 def mask_corpus(corpus: Corpus, tokenizer: Any) -> Corpus:
@@ -73,7 +84,7 @@ class MaskedSamples:
         self.padding: Padding = getattr(source, "padding", Padding())
         self.sample_size = getattr(source, "sample_size", None)
         self._source = source
-        self._special_ids = np.array(tokenizer.all_special_ids)
+        self._special_ids = np.concatenate([tokenizer.all_special_ids, *special_affixes(tokenizer)])
         self._collator: Any = DataCollatorForLanguageModeling(tokenizer, return_tensors="np")
 
     def __len__(self) -> int:
