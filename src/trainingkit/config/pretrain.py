@@ -30,6 +30,7 @@ from trainingkit.core.url_files import cached_copy
 from trainingkit.core.urls import is_url
 from trainingkit.data.remote import listing_once
 from trainingkit.data.sources.corpus import CorpusData
+from trainingkit.data.sources.images import ImagesData
 from trainingkit.data.text.token_cache import vocabulary_digest
 from trainingkit.data.text.token_folder import read_manifest
 from trainingkit.data.text.tokenizer import (
@@ -357,8 +358,13 @@ def _with_image_plan(recipe: Recipe, info: DataInfo, parameters: int) -> DataInf
     steps = recipe.total_steps(info, recipe.workers)
     batch = recipe.samples_per_step(recipe.workers)
     shape = " x ".join(map(str, info.image_shape or ()))
-    advice = """none; for photos, add --set 'data.augment=["crop", "flip"]'"""
-    augmentation = ", ".join(recipe.data.get("augment") or [advice])
+    data: ImagesData = recipe.data_section()
+    techniques = list(data.methods)
+    if data.smoothing:
+        techniques.append(f"label smoothing {data.smoothing:g}")
+    if recipe.averages_weights:
+        techniques.append("averaged weights")
+    augmentation = ", ".join(techniques) or "none; for photos, add --set data.augment=photos"
     lines = [
         f"Images:     {info.train_samples:,} for training and {info.validation_samples:,} for validation, "
         f"{shape}, in {info.classes} classes",

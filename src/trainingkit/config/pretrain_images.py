@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import json
 import math
+import re
 import statistics
 from collections.abc import Mapping
 from typing import Any
@@ -20,14 +21,18 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import user_path
 from trainingkit.core.section import check
 from trainingkit.core.urls import is_url
+from trainingkit.data.dataset_files import image_share, without_metadata
 from trainingkit.data.images.augmentation import MAX_PADDED_SIDE
-from trainingkit.data.images.folders import IMAGE_SUFFIXES
+from trainingkit.data.images.folders import LABEL_ADVICE
 from trainingkit.data.images.idx import find_idx_folder
+from trainingkit.data.images.pixels import View
+from trainingkit.data.images.webdataset import SHARD_SUFFIXES, holds_image_shards
 from trainingkit.data.remote import list_files
 from trainingkit.data.sources.images import ImagesData
 
 MIN_IMAGE_SHARE = 0.95
 """A folder of documents may hold more pictures than text files, and is still a text corpus."""
+_LABEL_TABLE = re.compile(r".*\.[ct]sv|metadata\.jsonl|.*(labels|annotations|boxes)\.txt", re.I)
 MAX_DEFAULT_SIDE = 224
 SIDE_MULTIPLE = 16
 MEASURED_IMAGES = 32
@@ -46,14 +51,18 @@ WARMUP_SHARE = 0.05
 
 
 def holds_images(path: object) -> bool:
-    """Return whether `data.path` is a local folder of IDX files, or holds hardly anything but images."""
-    if not isinstance(path, str) or not (is_url(path) or user_path(path).is_dir()):
+    """Return whether `data.path` is a local folder of IDX files, or holds hardly anything but images or shards."""
+    if not isinstance(path, str):
         return False
-    if not is_url(path) and find_idx_folder(user_path(path)) is not None:
+    is_folder = not is_url(path) and user_path(path).is_dir()
+    if is_folder and find_idx_folder(user_path(path)) is not None:
         return True
+    if not (is_folder or is_url(path) or path.lower().endswith(SHARD_SUFFIXES)):
+        return False
     files = list_files(path)
-    images = sum(file.path.suffix.lower() in IMAGE_SUFFIXES for file in files)
-    return images > MIN_IMAGE_SHARE * len(files)
+    if image_share(files) > 0.5:  # Tables beside so many images hold their labels.
+        files = [file for file in files if not _LABEL_TABLE.fullmatch(file.path.name)]
+    return image_share(without_metadata(files)) > MIN_IMAGE_SHARE or holds_image_shards(files)
 
 
 def expand_for_images(own: toml.Table, given: Recipe, config: dict[str, Any] | None, size: int | None) -> toml.Table:
@@ -111,7 +120,7 @@ def _prepare_data(given: Recipe) -> tuple[dict[str, Any], DataInfo]:
             "Pretraining on images needs at least two classes.",
             field="data.path",
             found=str(settings["path"]),
-            next_step="Put the images of each class into a folder of their own.",
+            next_step=LABEL_ADVICE,
         )
 
     if not is_idx and "image_size" not in settings:
@@ -123,7 +132,7 @@ def _prepare_data(given: Recipe) -> tuple[dict[str, Any], DataInfo]:
 def _choose_side(images: Any) -> int:
     """Return the shorter side of a typical image, up to `MAX_DEFAULT_SIDE`."""
     indices = range(0, len(images), max(1, len(images) // MEASURED_IMAGES))
-    sides = [min(images.original(index, 1)[0].shape[:2]) for index in indices]
+    sides = [min(images.original(index, 1, View(min_side=MAX_DEFAULT_SIDE))[0].shape[:2]) for index in indices]
     side = min(statistics.median_low(sides), MAX_DEFAULT_SIDE)
     if len(set(sides)) > 1 and side > SIDE_MULTIPLE:  # They are resized anyway, so let patches and strides divide them.
         side -= side % SIDE_MULTIPLE

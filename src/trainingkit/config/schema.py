@@ -26,6 +26,7 @@ from trainingkit.config.sections import (
     read_balance,
 )
 from trainingkit.core.datainfo import DataInfo
+from trainingkit.core.errors import ConfigError
 from trainingkit.core.registry import Registry
 from trainingkit.core.section import Section, choose
 from trainingkit.data import SOURCES
@@ -288,7 +289,31 @@ class Recipe(KitConfig):
             freeze(model, section.freeze)
         if self.lora.rank:
             add_adapters(model, self.lora)
+        if info.has_soft_labels and self.model["kind"] == "hf":
+            from trainingkit.models.soft_labels import accept_soft_labels
+
+            accept_soft_labels(model)
         return model
+
+    @property
+    def averages_weights(self) -> bool:
+        """Whether the run ends with a moving average of its weights.
+
+        Raises:
+            ConfigError: If that is asked for with 8-bit states, whose rounding would spoil the average.
+        """
+        has_small_states = self.optimizer.get("states") == "8bit"
+        wanted = self.schedule_section().average_weights
+        if wanted and has_small_states:
+            raise ConfigError(
+                "Averaged weights need an optimizer with fp32 states.",
+                field="schedule.average_weights",
+                found="true, with optimizer.states = '8bit'",
+                next_step="Remove one of the two settings.",
+            )
+        if wanted is None:
+            return getattr(self.data_section(), "augment", None) == "photos" and not has_small_states
+        return wanted
 
     def total_steps(self, info: DataInfo, replicas: int) -> int:
         """Return `run.steps`, or the steps that `replicas` data-parallel replicas need for `run.epochs`."""

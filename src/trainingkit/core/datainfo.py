@@ -68,6 +68,7 @@ class DataInfo:
         is_chat: True if the samples are chats in the format of the tokenizer's template.
         system_prompt, tools: The system prompt and the tool definitions that all chats have, if any.
         question_format: The format string that built the questions from columns, if any.
+        has_soft_labels: True if the `labels` of training images are probabilities of the classes.
         sources: The `name`, `share`, `train_samples` and `validation_samples` of each of several weighted sources.
     """
 
@@ -106,6 +107,7 @@ class DataInfo:
     loss: DataLoss = DataLoss()
     document_end_id: int | None = None
     sources: tuple[dict[str, Any], ...] = ()
+    has_soft_labels: bool | None = None
 
     def summary(self, *, for_export: bool = False) -> dict[str, Any]:
         """Return the fields that are set, for the run's records.

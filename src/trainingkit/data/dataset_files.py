@@ -16,8 +16,9 @@ from trainingkit.core.choices import nearest
 from trainingkit.core.errors import DataError
 from trainingkit.core.units import format_names
 from trainingkit.data.files import DataFile, find_files, total_bytes, unused_files_error, without_files
-from trainingkit.data.images.folders import IMAGE_SUFFIXES
 from trainingkit.data.images.idx import find_idx_folder
+from trainingkit.data.images.pixels import IMAGE_SUFFIXES
+from trainingkit.data.images.webdataset import holds_image_shards
 from trainingkit.data.rows import Row, is_table, open_arrow, read_rows, table_format
 from trainingkit.data.splits import (
     TRAIN_NAMES,
@@ -170,7 +171,7 @@ def find_dataset_files(
     if root.is_dir() and find_idx_folder(root) is not None:
         return DatasetFiles(path, "images")
     files = _data_files(path, "data.path", skip_unusable)
-    if 2 * sum(file.path.suffix.lower() in IMAGE_SUFFIXES for file in files) > len(files):
+    if image_share(files) > 0.5 or holds_image_shards(files):
         return DatasetFiles(path, "images")
     tables = [file for file in files if is_table(file.path)]
     if 2 * total_bytes(tables) <= total_bytes(files):
@@ -191,6 +192,14 @@ def find_dataset_files(
         kind = "are not tables of the training or validation split"
         warnings += (f"{len(skipped)} files {kind} and were skipped: {format_names(skipped, 5)}",)
     return DatasetFiles(path, "tables", train, validation, warnings, encoding=encoding)
+
+
+def image_share(files: Sequence[DataFile]) -> float:
+    """Return the share of images among the files, not counting the annotations that are named after an image."""
+    stems = [file.path.stem for file in files if file.path.suffix.lower() in IMAGE_SUFFIXES]
+    named = set(stems)
+    annotations = sum(file.path.suffix.lower() == ".xml" and file.path.stem in named for file in files)
+    return len(stems) / (len(files) - annotations)
 
 
 def _is_other_data_format(file: DataFile) -> bool:

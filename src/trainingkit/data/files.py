@@ -11,6 +11,7 @@ import gzip
 import hashlib
 import lzma
 import os
+import re
 import zlib
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
@@ -96,8 +97,15 @@ def missing_path_error(path: str, field: str, expected: str) -> DataError:
         field=field,
         found=f"{path} (looked at {Path(path).expanduser().absolute()})",
         expected=expected,
-        next_step="Check the spelling; a relative path starts at the folder where the command runs.",
+        next_step=advise_on_ranges(path)
+        or "Check the spelling; a relative path starts at the folder where the command runs.",
     )
+
+
+def advise_on_ranges(path: str) -> str | None:
+    """Return the glob to use for a path in WebDataset's notation, such as train-{000..146}.tar."""
+    as_glob, count = re.subn(r"\{\d+\.\.\d+\}", "*", path)
+    return f"Ranges in braces are not expanded. To read all such files, use: '{as_glob}'" if count else None
 
 
 def unused_files_error(problem: str, names: Sequence[str], field: str, next_step: str) -> DataError:

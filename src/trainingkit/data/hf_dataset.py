@@ -11,7 +11,6 @@ import io
 import re
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import partial
 from pathlib import Path
 from typing import IO, Any
 
@@ -25,6 +24,7 @@ from trainingkit.core.textfile import codec_for
 from trainingkit.data.dataset_files import is_metadata
 from trainingkit.data.files import DataFile, find_files, missing_path_error, unused_files_error
 from trainingkit.data.images import pixels
+from trainingkit.data.images.source import EncodedImages
 from trainingkit.data.losses import MAX_LOST_SHARE
 from trainingkit.data.read_files import note_read
 from trainingkit.data.rows import is_table
@@ -284,35 +284,35 @@ def _row_tokens(scalar: Any) -> np.ndarray:
 
 
 @dataclass(frozen=True, eq=False)
-class TableImages:
-    """Labeled images from selected rows, converted to a common `shape`."""
+class TableImage:
+    """The image in one row of a table from `_undecoded_column`."""
 
-    split: DatasetSplit
-    image_column: str
-    label_column: str
-    shape: pixels.CommonShape
-    normalizer: pixels.Normalizer
+    table: Any
+    row: int
 
-    def __len__(self) -> int:
-        return len(self.split.rows)
+    def __str__(self) -> str:
+        return f"row {self.row}"
 
-    def sample(self, index: int) -> dict[str, np.ndarray]:
-        """Return a normalized image and its label."""
-        row = self.split.table[int(self.split.rows[index])]
-        channels, height, width = self.shape.shape
-        image = pixels.to_array(row[self.image_column], channels, size=(height, width) if self.shape.resize else None)
-        return self.normalizer.sample(image, row[self.label_column])
-
-    def original(self, index: int, channels: int) -> tuple[np.ndarray, int]:
-        """Return the upright uint8 pixels at their original size, and the label."""
-        row = self.split.table[int(self.split.rows[index])]
-        return pixels.to_array(row[self.image_column], channels), row[self.label_column]
+    def open(self) -> IO[bytes]:
+        """Open the image as a binary file, which is empty if the row has no image."""
+        (cell,) = self.table[self.row].values()
+        cell = cell or {}
+        if cell.get("bytes") is None and cell.get("path"):
+            return open(cell["path"], "rb")
+        return io.BytesIO(cell.get("bytes") or b"")
 
 
 def usable_images(
-    splits: Sequence[DatasetSplit], name: str, labels: Sequence[Any], key: str, total_bytes: int, image_size: int | None
-) -> tuple[list[DatasetSplit], pixels.CommonShape, DataLoss]:
-    """Drop unusable images, and return the remaining rows, their common shape, and the count of those dropped.
+    splits: Sequence[DatasetSplit],
+    name: str,
+    labels: Sequence[Any],
+    key: str,
+    total_bytes: int,
+    *,
+    image_size: int | None,
+    normalization: tuple[Sequence[float], Sequence[float]],
+) -> tuple[list[EncodedImages], pixels.CommonShape, DataLoss]:
+    """Drop unusable images, and return both splits' sources, their common shape, and the count of those dropped.
 
     Args:
         name: The name of the image column.
@@ -320,25 +320,30 @@ def usable_images(
         key: A cache key that changes whenever the data does.
         total_bytes: The approximate size of the data.
         image_size: The height and width to resize to. None selects the most common size.
+        normalization: The mean and the standard deviation.
 
     Raises:
         DataError: If the column does not hold images, or a class has no usable image.
     """
-    tables = [_undecoded_column(split, name) for split in splits]
-    pairs = zip(tables, splits, strict=True)
-    openers = [partial(_open_image, table, int(row), name) for table, split in pairs for row in split.rows]
-    rows = [int(row) for split in splits for row in split.rows]
-    rows_digest = hashlib.sha256(np.array(rows, dtype=np.int64).tobytes()).hexdigest()
-    headers = pixels.scan_headers(openers, f"{key} {name} {rows_digest}", total_bytes)
-    classes = [each for split, column in zip(splits, labels, strict=True) for each in column.to_numpy()[split.rows]]
-    names = [f"row {row}" for row in rows]
-    pixels.require_usable([int(each) for each in classes], names, headers, "data.image_column")
-    is_usable = np.array([not header.problem for header in headers])
-    masks = np.split(is_usable, np.cumsum([len(split.rows) for split in splits])[:-1])
-    usable = [DatasetSplit(split.table, split.rows[mask]) for split, mask in zip(splits, masks, strict=True)]
-    usable_headers = [header for header in headers if not header.problem]
-    shape = pixels.common_shape(usable_headers, channels=None, image_size=image_size)
-    return usable, shape, pixels.unusable_images(names, headers)
+    images: list[TableImage] = []
+    for split in splits:
+        table = _undecoded_column(split, name)
+        images += [TableImage(table, row) for row in split.rows.tolist()]
+    rows_digest = hashlib.sha256(np.array([image.row for image in images], dtype=np.int64).tobytes()).hexdigest()
+    headers = pixels.scan_headers([image.open for image in images], f"{key} {name} {rows_digest}", total_bytes)
+    pairs = zip(splits, labels, strict=True)
+    classes = [int(each) for split, column in pairs for each in column.to_numpy()[split.rows]]
+    names = list(map(str, images))
+    pixels.require_usable(classes, names, headers, "data.image_column")
+    usable = np.flatnonzero([not header.problem for header in headers])
+    common = pixels.common_shape([headers[each] for each in usable], channels=None, image_size=image_size)
+    normalizer = pixels.Normalizer(*normalization, common.shape[0])
+    is_training = usable < len(splits[0].rows)
+    sources = [
+        EncodedImages([images[each] for each in part], [classes[each] for each in part], common.shape, normalizer)
+        for part in (usable[is_training], usable[~is_training])
+    ]
+    return sources, common, pixels.unusable_images(names, headers)
 
 
 def _undecoded_column(split: DatasetSplit, name: str) -> Any:
@@ -355,11 +360,3 @@ def _undecoded_column(split: DatasetSplit, name: str) -> Any:
             next_step="Cast it: dataset.cast_column(name, datasets.Image()), then save it again.",
         )
     return split.table.select_columns([name]).cast_column(name, Image(decode=False))
-
-
-def _open_image(table: Any, row: int, name: str) -> IO[bytes]:
-    """Open one image as a binary file, which is empty if the row has no image."""
-    cell = table[row][name] or {}
-    if cell.get("bytes") is None and cell.get("path"):
-        return open(cell["path"], "rb")
-    return io.BytesIO(cell.get("bytes") or b"")

@@ -29,7 +29,7 @@ from trainingkit.core.logging import print_line
 from trainingkit.core.status import with_progress
 from trainingkit.core.url_files import check_bucket_url
 from trainingkit.core.urls import RemoteFile, as_url, is_url, list_url, open_url, storage_errors
-from trainingkit.data.files import DataFile, find_files
+from trainingkit.data.files import DataFile, advise_on_ranges, find_files
 
 MAX_OUTAGE_S = 1800.0
 FIRST_PAUSE_S, MAX_PAUSE_S = 0.5, 30.0
@@ -93,7 +93,7 @@ def _list_objects(url: str, field: str) -> list[DataFile]:
             field=field,
             found=url,
             expected="an object, a folder or a glob with objects that are not empty",
-            next_step="Check the spelling. Names that begin with a dot are not read.",
+            next_step=advise_on_ranges(url) or "Check the spelling. Names that begin with a dot are not read.",
         )
     return files
 

@@ -42,6 +42,10 @@ class ScheduleSection(Section):
     warmup_share: float | None = Field(
         default=None, ge=0, le=1, description="fraction of all updates used for warm-up; overrides warmup_steps"
     )
+    average_weights: bool | None = Field(
+        default=None,
+        description="end with a moving average of the weights; default: only with data.augment = 'photos'",
+    )
 
     def warmup(self, total: int) -> int:
         """Return the number of warm-up updates in a run of `total` updates."""

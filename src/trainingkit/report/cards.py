@@ -89,7 +89,7 @@ def _speedup_card(run: RunData) -> Card | None:
 
 def throughput_unit(run: RunData) -> str:
     """Return what the run's throughput counts."""
-    return "samples" if run.last_start and run.last_start.data.get("task") == "images" else "tokens"
+    return "images" if run.last_start and run.last_start.data.get("task") == "images" else "tokens"
 
 
 def _utilization_card(use: Utilization, unit: str) -> Card:
@@ -169,7 +169,7 @@ def _run_card(run: RunData, table: StepTable) -> Card:
 
 
 def cost_card(run: RunData, table: StepTable, price_per_hour: float, unit: str) -> Card:
-    """Return the cost per million tokens or samples. Skipped steps add to the time but not to the tokens."""
+    """Return the cost per million tokens or images. Skipped steps add to the time but not to the tokens."""
     if run.job is not None:  # Only the script knows its tokens.
         seconds = float(table.elapsed_s[-1]) if len(table) else 0.0
         sentence = f"{plural(table.step_count, 'step')} took {format_seconds(seconds)}, at {price_per_hour:g} per hour."

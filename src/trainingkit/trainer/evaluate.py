@@ -53,6 +53,7 @@ NEGLIGIBLE_FLOPS = 10**11
 """An evaluation of this size takes about a second on one CPU core, so "auto" allows it in a run of any length."""
 FORWARD_COST = 0.5
 """The time to evaluate a sample, relative to training on it with LoRA. With all weights it is a third."""
+TOP_CLASSES = 5
 
 _END = object()
 
@@ -73,6 +74,8 @@ class _Sums(NamedTuple):
     samples: float = 0.0
     correct: float = 0.0
     classified: float = 0.0
+    correct_in_top: float = 0.0
+    ranked: float = 0.0
     correct_tokens: float = 0.0
     shifted_correct_tokens: float = 0.0
     scored: float = 0.0
@@ -169,6 +172,7 @@ def evaluate(
     Returns:
         `loss` in nats; `bits_per_byte` (loss / ln 2 / bytes per token) if the bytes per token are known; and
         `accuracy` if the output has `logits` of shape [batch, classes] and the labels have shape [batch].
+        Images of more than five classes also have `top5_accuracy`.
         A pretrained model's language task also has `token_accuracy`, the share of targets that have the top logit.
         For `MixtureBatches`, these are means by the sources' weights, followed by `loss/NAME` and `epochs/NAME`.
     """
@@ -202,6 +206,8 @@ def evaluate(
         metrics["bits_per_byte"] = metrics["loss"] / math.log(2) / info.bytes_per_token
     if sums.classified:
         metrics["accuracy"] = sums.correct / sums.classified
+        if sums.ranked and info is not None and info.task == "images":
+            metrics["top5_accuracy"] = sums.correct_in_top / sums.ranked
     elif counts_hits and weight and sums.scored:
         metrics["token_accuracy"] = (sums.shifted_correct_tokens if shifted else sums.correct_tokens) / weight
     return metrics, round(sums.samples)
@@ -297,7 +303,7 @@ def _batch_sums(
         hits = correct, correct, True
     elif not isinstance(logits, torch.Tensor):
         tokens = count_targets(batch)
-    shifted, votes, accuracy = tokens, (False, False), (0, 0)
+    shifted, votes, accuracy = tokens, (False, False), (0, 0, 0, 0)
     if labels is not None and isinstance(logits, torch.Tensor) and not labels.is_floating_point():
         if labels.dim() == 2:
             shifted = int((labels[:, 1:] != IGNORED).sum())
@@ -306,10 +312,20 @@ def _batch_sums(
                 best = logits.argmax(-1)
                 hits = int((best == labels).sum()), int((best[:, :-1] == labels[:, 1:]).sum()), True
         elif labels.dim() == 1 and logits.dim() == 2:
-            counted = labels != IGNORED
-            accuracy = int((logits.argmax(-1) == labels)[counted].sum()), int(counted.sum())
+            accuracy = _count_correct(logits, labels)
     means = (loss * tokens if tokens else 0.0, tokens, loss * shifted if shifted else 0.0, shifted)
     return _Sums(*means, *votes, samples, *accuracy, *hits)
+
+
+def _count_correct(logits: torch.Tensor, labels: torch.Tensor) -> tuple[int, int, int, int]:
+    """Return `correct`, `classified`, `correct_in_top` and `ranked` of `_Sums`, for logits of [batch, classes]."""
+    counted = labels != IGNORED
+    correct = int((logits.argmax(-1) == labels)[counted].sum())
+    classified = int(counted.sum())
+    if logits.shape[-1] <= TOP_CLASSES:
+        return correct, classified, 0, 0
+    in_top = (logits.topk(TOP_CLASSES).indices == labels[:, None]).sum()
+    return correct, classified, int(in_top), classified
 
 
 def _vote_on_shift(logits: torch.Tensor, labels: torch.Tensor, loss: float) -> tuple[bool, bool]:

@@ -106,7 +106,10 @@ class Kit:
         self._on_close = on_close
         self._stop = stop or StopRequest()
         self._progress = Progress(
-            lambda: self.session.place.local_rank, sync=lambda: self._runtime.sync, is_quiet=driver.shows_progress
+            lambda: self.session.place.local_rank,
+            sync=lambda: self._runtime.sync,
+            is_quiet=driver.shows_progress,
+            has_images=data is not None and data.task == "images",
         )
         self._events = Dispatcher(
             self, session.run, attempt=session.attempt, show=self._progress.message, lend=self._lend_weights

@@ -46,6 +46,7 @@ from trainingkit.recovery.layout import PUBLISHED, list_snapshot_folders, verify
 from trainingkit.trainer.balance.deal import MicroBatchLimit
 from trainingkit.trainer.balance.global_loader import GlobalLoader
 from trainingkit.trainer.balance.replica_loader import ReplicaLoader, has_uneven_batch, has_variable_shares
+from trainingkit.trainer.callbacks.averaging import averaging_callbacks
 from trainingkit.trainer.callbacks.base import Callback, EarlyStopping
 from trainingkit.trainer.callbacks.dispatch import check_callbacks
 from trainingkit.trainer.evaluate import eval_limit, validation_batches
@@ -266,7 +267,7 @@ class Trainer:
             given=recipe,
             placed=parallel,
             stop=stop,
-            callbacks=callbacks,
+            callbacks=[*averaging_callbacks(recipe, model, optimizer, rate), *callbacks],
         )
         if skips_draws:
             _require_resumed(kit)

@@ -19,9 +19,10 @@ import numpy as np
 
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import DataError
-from trainingkit.data.contract import Corpus
+from trainingkit.data.contract import Corpus, Sample
 from trainingkit.data.files import DataFile, digest_files, sampled_digest_notes
-from trainingkit.data.images.pixels import Normalizer
+from trainingkit.data.images.pixels import WHOLE, Normalizer, View, import_pillow, to_array
+from trainingkit.data.images.source import Images
 from trainingkit.data.read_files import note_read
 from trainingkit.data.splits import split_rows, unused_test_notes
 
@@ -89,7 +90,7 @@ def _invalid_idx_error(path: Path, problem: str, dimensions: int) -> DataError:
 
 
 @dataclass(frozen=True, eq=False)
-class ImageArray:
+class ImageArray(Images):
     """The `rows` of one split, selected from uint8 `images` [n, H, W] and their `labels` [n]."""
 
     images: np.ndarray
@@ -97,18 +98,32 @@ class ImageArray:
     rows: np.ndarray
     normalizer: Normalizer
 
+    reads_in_parallel = False  # There is nothing to decode.
+
     def __len__(self) -> int:
         return len(self.rows)
 
-    def sample(self, index: int) -> dict[str, np.ndarray]:
-        """Return a normalized image and its label."""
-        row = self.rows[index]
-        return self.normalizer.sample(self.images[row], int(self.labels[row]))
+    @property
+    def channels(self) -> int:
+        """One, because IDX images are gray."""
+        return 1
 
-    def original(self, index: int, channels: int) -> tuple[np.ndarray, int]:
-        """Return the upright uint8 pixels at their original size, and the label."""
+    @property
+    def view(self) -> View:
+        """The size of the images."""
+        return View(size=self.images.shape[1:])
+
+    def original(self, index: int, channels: int, view: View = WHOLE) -> tuple[np.ndarray, int]:
+        """Return the uint8 pixels and the label."""
         row = self.rows[index]
-        return np.repeat(self.images[row][..., None], channels, axis=2), int(self.labels[row])
+        image = self.images[row]
+        if view.box is not None:
+            image = to_array(import_pillow().fromarray(image), 1, view)
+        return np.repeat(image[..., None], channels, axis=2), int(self.labels[row])
+
+    def to_sample(self, pixels: np.ndarray, label: int) -> Sample:
+        """Normalize an image."""
+        return self.normalizer.sample(pixels, label)
 
 
 def open_idx(

@@ -10,18 +10,27 @@ from __future__ import annotations
 import contextlib
 import hashlib
 import json
+import math
 import os
 from collections import Counter
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import astuple, dataclass
-from typing import IO, Any
+from typing import IO, Any, NamedTuple
 
 import numpy as np
 
 from trainingkit.core.datainfo import DataLoss
 from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.core.files import cache_folder, write_atomic
+
+IMAGE_SUFFIXES = {".png", ".jpg", ".jpeg", ".jpe", ".jfif", ".bmp", ".gif", ".webp", ".tif", ".tiff", ".ppm", ".pgm"}
+OTHER_IMAGE_SUFFIXES = {".heic", ".heif", ".avif", ".jxl", ".jp2", ".pbm", ".tga", ".svg", ".psd", ".exr", ".dcm"}
+OTHER_IMAGE_SUFFIXES |= {".dng", ".raw", ".cr2", ".cr3", ".nef", ".arw", ".orf", ".raf"}
+"""Formats that are not read. Unlike a README, such a file is data that the run would lose."""
+REDUCING_GAP = 2
+"""A whole JPEG is decoded at no less than this multiple of its final size. The result then differs from a full decoding
+by about one level in 255, so the model is validated on what its exported processor produces."""
 
 ORIENTATION_TAG = 0x0112
 TRANSPOSED_ORIENTATIONS = (5, 6, 7, 8)
@@ -76,8 +85,11 @@ class Normalizer:
         planes = pixels[None] if pixels.ndim == 2 else pixels.transpose(2, 0, 1)
         mean = np.array(self.mean, dtype=np.float32)[:, None, None]
         std = np.array(self.std, dtype=np.float32)[:, None, None]
-        values = (planes.astype(np.float32) / np.float32(255) - mean) / std
-        return {"pixel_values": np.ascontiguousarray(values), "labels": np.array(label, dtype=np.int64)}
+        values = planes.astype(np.float32, order="C")
+        values /= np.float32(255)
+        values -= mean
+        values /= std
+        return {"pixel_values": values, "labels": np.array(label, dtype=np.int64)}
 
 
 def _has_more_than_8_bits(picture: Any) -> bool:
@@ -85,11 +97,41 @@ def _has_more_than_8_bits(picture: Any) -> bool:
     return picture.mode[0] in "IF"
 
 
-def to_array(picture: Any, channels: int, *, size: tuple[int, int] | None = None) -> np.ndarray:
-    """Apply the EXIF orientation and return uint8 pixels: [H, W] for one channel, [H, W, 3] for three.
+def _is_transposed(picture: Any) -> bool:
+    """Return whether the EXIF orientation exchanges height and width."""
+    has_metadata = picture.info.keys() & {"exif", "xmp", "XML:com.adobe.xmp"}
+    return bool(has_metadata) and picture.getexif().get(ORIENTATION_TAG, 1) in TRANSPOSED_ORIENTATIONS
+
+
+class Box(NamedTuple):
+    """A rectangle, in fractions of an image's width and height."""
+
+    left: float = 0.0
+    top: float = 0.0
+    right: float = 1.0
+    bottom: float = 1.0
+
+
+@dataclass(frozen=True)
+class View:
+    """The part of an image to read, and the size that is needed.
 
     Args:
-        size: The (height, width) to resize to.
+        size: The (height, width) to resize to. Without it, the part keeps its proportions.
+        min_side: Without `size`, a JPEG may be reduced as long as both sides can still be resized to this.
+        box: A random crop, or None for the whole image. It may be applied before or after the EXIF orientation.
+    """
+
+    size: tuple[int, int] | None = None
+    min_side: int | None = None
+    box: Box | None = None
+
+
+WHOLE = View()
+
+
+def to_array(picture: Any, channels: int, view: View = WHOLE) -> np.ndarray:
+    """Decode a newly opened picture, and return upright uint8 pixels: [H, W] for one channel, [H, W, 3] for three.
 
     Raises:
         ValueError: If the image has more than 8 bits per channel, which pillow would clip.
@@ -100,8 +142,38 @@ def to_array(picture: Any, channels: int, *, size: tuple[int, int] | None = None
         raise ValueError(
             f"more than 8 bits per channel (mode {picture.mode!r}) would be clipped; scale it to 8 bits first"
         )
-    converted = ImageOps.exif_transpose(picture).convert("L" if channels == 1 else "RGB")
-    return np.asarray(converted if size is None else converted.resize((size[1], size[0])))
+    mode = "L" if channels == 1 else "RGB"
+    size = view.size and view.size[::-1]
+    if extent := _reduce_decoding(picture, view):
+        # Its last row and column may be partial, and only the stored orientation says on which sides they are.
+        stored_size = size[::-1] if size and _is_transposed(picture) else size
+        picture = _resize(picture, mode, extent, view.box, stored_size)
+        ImageOps.exif_transpose(picture, in_place=True)
+    else:
+        ImageOps.exif_transpose(picture, in_place=True)
+        picture = _resize(picture, mode, picture.size, view.box, size)
+    return np.asarray(picture)
+
+
+def _reduce_decoding(picture: Any, view: View) -> tuple[float, float] | None:
+    """Make a large JPEG decode at a half, a quarter or an eighth of its size. If so, return that width and height."""
+    side = max(view.size) if view.size else view.min_side
+    if side is None:
+        return None
+    # A random crop has no counterpart at inference, so it needs only as many pixels as it keeps.
+    left, top, right, bottom = view.box or Box(0, 0, 1 / REDUCING_GAP, 1 / REDUCING_GAP)
+    full_size = picture.size
+    draft = picture.draft(None, (math.ceil(side / (right - left)), math.ceil(side / (bottom - top))))
+    return draft[1][2:] if draft and picture.size != full_size else None
+
+
+def _resize(picture: Any, mode: str, extent: tuple[float, float], box: Box | None, size: tuple[int, int] | None) -> Any:
+    """Return the `box` of a picture whose (width, height) is `extent`, in the given mode and (width, height)."""
+    if picture.mode != mode:
+        picture = picture.convert(mode)
+    left, top, right, bottom = (share * side for share, side in zip(box or Box(), extent * 2, strict=True))
+    size = size or (max(1, round(right - left)), max(1, round(bottom - top)))
+    return picture.resize(size, box=(left, top, right, bottom))
 
 
 def import_pillow() -> Any:
@@ -162,8 +234,7 @@ def read_header(opener: Opener, *, decode: bool) -> ImageHeader:
     try:
         with opener() as handle, image.open(handle) as picture:
             width, height = picture.size
-            has_metadata = picture.info.keys() & {"exif", "xmp", "XML:com.adobe.xmp"}
-            if has_metadata and picture.getexif().get(ORIENTATION_TAG, 1) in TRANSPOSED_ORIENTATIONS:
+            if _is_transposed(picture):
                 width, height = height, width
             if _has_more_than_8_bits(picture):
                 return ImageHeader(problem="more than 8 bits per channel; scale it to 8 bits")
@@ -189,10 +260,9 @@ def _lacks_end_marker(handle: IO[bytes], picture: Any) -> bool:
 
 @dataclass(frozen=True)
 class CommonShape:
-    """The (channels, height, width) of all samples, whether resizing is needed, and notes for the user."""
+    """The (channels, height, width) of all samples, and notes for the user."""
 
     shape: tuple[int, int, int]
-    resize: bool
     notes: tuple[str, ...]
 
 
@@ -200,7 +270,7 @@ def common_shape(headers: Sequence[ImageHeader], *, channels: int | None, image_
     """Choose RGB if any image has color, and the most frequent size, unless the arguments override them."""
     channels = channels or max(header.channels for header in headers)
     if image_size is not None:
-        return CommonShape((channels, image_size, image_size), True, ())
+        return CommonShape((channels, image_size, image_size), ())
     sizes = Counter((header.height, header.width) for header in headers)
     (height, width), _ = max(sizes.items(), key=lambda item: (item[1], -item[0][0] * item[0][1]))
     notes: list[str] = []
@@ -212,7 +282,7 @@ def common_shape(headers: Sequence[ImageHeader], *, channels: int | None, image_
         )
     if height * width > LARGE_PIXELS:
         notes.append(f"Images are large ({height} x {width} pixels); data.image_size = 224 makes training much faster.")
-    return CommonShape((channels, height, width), len(sizes) > 1, tuple(notes))
+    return CommonShape((channels, height, width), tuple(notes))
 
 
 def _unusable_image_notes(names: Sequence[str], headers: Sequence[ImageHeader]) -> tuple[str, ...]:

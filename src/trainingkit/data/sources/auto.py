@@ -14,6 +14,7 @@ from trainingkit.core.files import user_path
 from trainingkit.data.contract import Corpus
 from trainingkit.data.dataset_files import DatasetFiles, find_dataset_files
 from trainingkit.data.files import without_files
+from trainingkit.data.images.settings import ImageSettings
 from trainingkit.data.registry import SOURCES, DataSection, HubDatasetSection
 
 TOKENIZER_SETTINGS = (
@@ -32,7 +33,7 @@ SpecialToken = Literal["bos_token", "eos_token", "pad_token", "unk_token", "sep_
 
 
 @SOURCES.register("auto")
-class AutoData(HubDatasetSection):
+class AutoData(ImageSettings, HubDatasetSection):
     """Data for fine-tuning. `trainingkit.tasks` prepares it with the model's tokenizer or image processor."""
 
     path: str = Field(min_length=1, description="a file, a folder, a glob, or OWNER/NAME of a Hub dataset")
@@ -143,5 +144,7 @@ class AutoData(HubDatasetSection):
         if files.image_column is not None:
             label = self.label_column or files.find_column("label", "labels", "class")
             kind, values = "hf", values | {"image_column": files.image_column, "label_column": label}
+        elif kind != "images":
+            self.refuse_image_settings()
         source = SOURCES.get(kind)
         return source.model_validate({key: values[key] for key in source.model_fields if values.get(key) is not None})

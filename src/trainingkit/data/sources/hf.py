@@ -14,7 +14,6 @@ from trainingkit.data.contract import LOSS_MASKS, Corpus
 from trainingkit.data.files import DataFile, files_cache_key, sampled_digest_notes, total_bytes
 from trainingkit.data.hf_dataset import (
     DatasetSplit,
-    TableImages,
     arrow_files,
     column_stream,
     open_splits,
@@ -23,7 +22,8 @@ from trainingkit.data.hf_dataset import (
     typed_column,
     usable_images,
 )
-from trainingkit.data.images.pixels import Normalizer, import_pillow
+from trainingkit.data.images.pixels import import_pillow
+from trainingkit.data.images.settings import AugmentationSettings
 from trainingkit.data.registry import SOURCES, HubDatasetSection
 from trainingkit.data.text.streams import FILE_SEPARATOR, TokenStream, byte_corpus_info, language_corpus, language_info
 
@@ -31,7 +31,7 @@ Splits = tuple[DatasetSplit, DatasetSplit]
 
 
 @SOURCES.register("hf")
-class HfData(HubDatasetSection):
+class HfData(AugmentationSettings, HubDatasetSection):
     """Reads one of `text_column`, `input_ids_column`, or `image_column` together with `label_column`."""
 
     path: str = Field(min_length=1, description="a folder from datasets' save_to_disk, or OWNER/NAME on the Hub")
@@ -78,6 +78,8 @@ class HfData(HubDatasetSection):
                 expected="exactly one of " + ", ".join(readers),
                 next_step='Add one, for example text_column = "text".',
             )
+        if self.image_column is None:
+            self.refuse_image_settings()
         files, held_out = self._data_files()
         train, validation, notes = open_splits(
             self.local_path(),
@@ -146,10 +148,16 @@ class HfData(HubDatasetSection):
         _check_labeled(labels, self.label_column)
         files = [file for group in self._data_files() for file in group]
         size, key = total_bytes(files), files_cache_key(files)  # a large dataset's digest can miss changes
-        parts, common, loss = usable_images(splits, self.image_column, labels, key, size, self.image_size)
+        images, common, loss = usable_images(
+            splits,
+            self.image_column,
+            labels,
+            key,
+            size,
+            image_size=self.image_size,
+            normalization=(self.mean, self.std),
+        )
         warnings = (*loss.causes, *common.notes)
-        normalizer = Normalizer(self.mean, self.std, common.shape[0])
-        images = [TableImages(part, self.image_column, self.label_column, common, normalizer) for part in parts]
         classes = max(_max_value(each) for each in labels) + 1
         names = getattr(splits[0].table.features[self.label_column], "names", ())
         info = DataInfo(
@@ -166,7 +174,7 @@ class HfData(HubDatasetSection):
             warnings=warnings,
             loss=loss,
         )
-        return Corpus(images[0], images[1], info)
+        return self.augmented(Corpus(images[0], images[1], info))
 
 
 def _token_streams(columns: list[Any], splits: Splits, separator: int | None) -> tuple[TokenStream, TokenStream]:

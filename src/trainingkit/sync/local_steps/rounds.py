@@ -24,6 +24,7 @@ from trainingkit.core.exchange_plan import HIERARCHICAL
 from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_names
 from trainingkit.exchange.messages import MeanScale
+from trainingkit.optim.weight_average import AVERAGE
 from trainingkit.sync.contract import SyncStats
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.every import EverySpec
@@ -388,8 +389,10 @@ def zero_non_finite_state(optimizer: Optimizer, parameters: Iterable[torch.Tenso
     """
     n_reset = 0
     for parameter in parameters:
-        moments = [v for v in optimizer.state.get(parameter, {}).values() if isinstance(v, torch.Tensor) and v.dim()]
+        state = optimizer.state.get(parameter, {})
+        moments = [v for v in state.values() if isinstance(v, torch.Tensor) and v.dim()]
         if not all_finite(moments):
+            state.pop(AVERAGE, None)  # It restarts from the weights, and not from zero.
             n_reset += 1
             for moment in moments:
                 moment.zero_()

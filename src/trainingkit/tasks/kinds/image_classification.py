@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
-from typing import Any
+from typing import Any, cast
 
 import numpy as np
 
 from trainingkit.data.contract import Corpus, Sample
-from trainingkit.data.images.augmentation import AugmentedImages
-from trainingkit.data.images.pixels import import_pillow
+from trainingkit.data.images.folders import LABEL_ADVICE
+from trainingkit.data.images.pixels import WHOLE, View, import_pillow
+from trainingkit.data.images.settings import AugmentationSettings
+from trainingkit.data.images.source import Images
 from trainingkit.data.sources.images import ImagesData
 from trainingkit.tasks.overview import class_lines, name_list, overview_line
 from trainingkit.tasks.pretrained import json_digest
@@ -19,7 +21,7 @@ from trainingkit.tasks.registry import TASKS, Task, TaskInput
 
 @TASKS.register("image_classification")
 class ImageClassification(Task):
-    """Reads one folder per class, IDX files, or a table with an image column."""
+    """Reads image files, WebDataset shards, IDX files, or a table with an image column."""
 
     model_class = "AutoModelForImageClassification"
     architectures = ("ForImageClassification",)
@@ -36,16 +38,19 @@ class ImageClassification(Task):
                 "Point data.path at images, or choose a language model.",
             )
         import_pillow()
-        plain = data.source.open()
+        plain = data.source.model_copy(update=dict.fromkeys(AugmentationSettings.model_fields)).open()
         channels = getattr(data.model.config, "num_channels", 3)
         processor = _image_processor(data, channels)
         classes = plain.info.label_names or tuple(map(str, range(plain.info.classes or 0)))
         if len(classes) < 2:
-            raise data.unsuitable_error("image classification", "at least two classes", "Add a folder for each class.")
+            raise data.unsuitable_error("image classification", "at least two classes", LABEL_ADVICE)
         names = data.model.label_names if sorted(data.model.label_names) == sorted(classes) else classes
         positions = {name: label for label, name in enumerate(names)}
         labels = range(len(classes)) if names is classes else [positions[name] for name in classes]
-        train, validation = (ProcessedImages(s, processor, channels, labels) for s in (plain.train, plain.validation))
+        train, validation = (
+            ProcessedImages(cast(Images, split), processor, channels, labels)
+            for split in (plain.train, plain.validation)
+        )
         first = train.sample(0)
         shape = first["pixel_values"].shape
         normalization = [getattr(processor, f"image_{key}", None) for key in ("mean", "std")]
@@ -57,6 +62,7 @@ class ImageClassification(Task):
             notes=_without_resizing(plain.info.notes),
             warnings=_without_resizing(plain.info.warnings),
         )
+        corpus = cast(AugmentationSettings, data.source).augmented(corpus)
         layout = f"images in the column {column!r}" if column else "image files"
         return corpus.with_overview(
             overview_line("format", f"{layout}, prepared by the model's {type(processor).__name__}"),
@@ -67,28 +73,42 @@ class ImageClassification(Task):
 
 
 @dataclass(frozen=True, eq=False)
-class ProcessedImages:
+class ProcessedImages(Images):
     """Applies an image processor to the `original` images of a source. `labels` maps its labels to the model's."""
 
-    source: Any
+    source: Images
     processor: Any
-    channels: int
+    model_channels: int
     labels: Sequence[int]
 
     def __len__(self) -> int:
         return len(self.source)
 
-    def sample(self, index: int) -> Sample:
+    @property
+    def channels(self) -> int:
+        """The number of channels that the model takes."""
+        return self.model_channels
+
+    @property
+    def view(self) -> View:
+        """An image's own proportions, and no fewer pixels than the processor resizes it to."""
+        if not getattr(self.processor, "do_resize", False):
+            return WHOLE
+        return View(min_side=max(side for side in dict(self.processor.size).values() if side))
+
+    @property
+    def stored_side(self) -> int:
+        """The longer side of the source's images."""
+        return self.source.stored_side
+
+    def original(self, index: int, channels: int, view: View = WHOLE) -> tuple[np.ndarray, int]:
+        """Return the source's pixels and label."""
+        if view.box is not None and view.min_side is None:  # The processor may not bring crops to one size.
+            view = replace(view, size=self.source.view.size)
+        return self.source.original(index, channels, view)
+
+    def to_sample(self, pixels: np.ndarray, label: int) -> Sample:
         """Return `pixel_values` ([C, H, W] float32) and `labels`."""
-        return self._process(*self.source.original(index, self.channels))
-
-    def sample_in_epoch(self, index: int, epoch: int) -> Sample:
-        """Return a training sample, which `data.augment` changes in each epoch."""
-        if not isinstance(self.source, AugmentedImages):
-            return self.sample(index)
-        return self._process(*self.source.augmented(index, self.channels, epoch))
-
-    def _process(self, pixels: np.ndarray, label: int) -> Sample:
         processed = self.processor(np.atleast_3d(pixels).copy(), input_data_format="channels_last")["pixel_values"][0]
         return {"pixel_values": np.asarray(processed, np.float32), "labels": np.array(self.labels[label], np.int64)}
 

@@ -52,6 +52,7 @@ class StepSummary:
         steps: The number of steps.
         is_stage: Whether this rank is a pipeline stage, which also waits for the other stages' computation.
         is_alone: Whether this is the only rank, which has no traffic to show.
+        unit: What `tokens` counts.
     """
 
     step: int
@@ -64,10 +65,11 @@ class StepSummary:
     steps: int = 1
     is_stage: bool = False
     is_alone: bool = False
+    unit: str = "tokens"
 
     def text(self) -> str:
         """Format the last loss and the means of the other figures as one line."""
-        figures = f"loss {self.loss:.4f}  {format_count(self.tokens / self.seconds)} tokens/s"
+        figures = f"loss {self.loss:.4f}  {format_count(self.tokens / self.seconds)} {self.unit}/s"
         if self.is_alone:
             return figures
         sent = format_bytes(self.wire_bytes / self.steps) if self.wire_bytes else "0 B"
@@ -91,6 +93,7 @@ def merge_summaries(summaries: Sequence[StepSummary]) -> StepSummary:
         steps=sum(g.steps for g in summaries),
         is_stage=last.is_stage,
         is_alone=last.is_alone,
+        unit=last.unit,
     )
 
 
@@ -167,10 +170,19 @@ class Progress(Callback):
         local_rank: Returns this rank's index on its host.
         sync: Returns the synchronizer, for the compression ratio.
         is_quiet: Whether the script shows the steps. They then get lines only if `run.log_every` is given.
+        has_images: Whether the throughput counts images.
     """
 
-    def __init__(self, local_rank: Callable[[], int], *, sync: Callable[[], Sync], is_quiet: bool = False) -> None:
+    def __init__(
+        self,
+        local_rank: Callable[[], int],
+        *,
+        sync: Callable[[], Sync],
+        is_quiet: bool = False,
+        has_images: bool = False,
+    ) -> None:
         self._is_quiet = is_quiet
+        self._unit = "images" if has_images else "tokens"
         self._local_rank = local_rank
         self._sync = sync
         self._display: LineProgress | BarProgress | None = None
@@ -209,7 +221,9 @@ class Progress(Callback):
         if self._display is not None:
             stall_s, sent = metrics.phases.get("stall", 0.0), metrics.wire_bytes
             figures = (metrics.step, metrics.loss, metrics.tokens, metrics.seconds, stall_s, sent, self._plain_bytes)
-            self._display.step(StepSummary(*figures, is_stage=self._is_stage, is_alone=kit.world_size == 1))
+            self._display.step(
+                StepSummary(*figures, is_stage=self._is_stage, is_alone=kit.world_size == 1, unit=self._unit)
+            )
 
     def on_eval(self, kit: RunContext, result: EvalRecord) -> None:
         """Print the validation metrics."""
@@ -400,5 +414,6 @@ class SummaryBar(BarProgress):
 def format_evaluation(record: EvalRecord) -> str:
     """Format an evaluation, for example 'step 40  validation loss 2.4012  (256 samples, 1.2 s)'."""
     names = {"loss": "validation loss", "bits_per_byte": "bits per byte", "token_accuracy": "token accuracy"}
+    names["top5_accuracy"] = "top-5 accuracy"
     figures = "  ".join(f"{names.get(name, name)} {value:.4f}" for name, value in record.metrics.items())
     return f"step {record.step}  {figures}  ({record.samples} samples, {format_seconds(record.seconds)})"

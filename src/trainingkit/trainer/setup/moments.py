@@ -17,8 +17,10 @@ def count_moments(model: nn.Module, recipe: Recipe) -> dict[nn.Parameter, int]:
         tiny.grad = torch.ones(4, 4)
         members[tiny], group["params"] = group["params"], [tiny]
     optimizer.step()
+    averages = int(recipe.averages_weights)
     return {
-        parameter: sum(getattr(state, "shape", None) == tiny.shape for state in optimizer.state[tiny].values())
+        parameter: averages
+        + sum(getattr(state, "shape", None) == tiny.shape for state in optimizer.state[tiny].values())
         for tiny, parameters in members.items()
         for parameter in parameters
     }

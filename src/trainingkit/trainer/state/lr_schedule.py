@@ -108,6 +108,16 @@ class RecipeSchedule:
         self._progress.samples += self._batch
         self._set_learning_rates()
 
+    @property
+    def updates(self) -> int:
+        """The number of updates so far."""
+        return self._update
+
+    @property
+    def total(self) -> int:
+        """The number of updates in the whole run."""
+        return self._total
+
     def set_batch(self, batch: int) -> None:
         """Change the samples in each of the following updates."""
         self._batch = batch
