@@ -1,7 +1,7 @@
 # The test targets, which the Makefile includes. docs/design/testing.md explains the three tiers.
 
 .PHONY: test-ci test-all test-unmarked test-long test-cover test-gpu test-slow test-mishaps test-pretrained test-large
-.PHONY: test-float8 test-oldest test-versions test-tools test-demo acceptance acceptance-scripts durations
+.PHONY: test-float8 test-torchvision test-oldest test-versions test-tools test-demo acceptance acceptance-scripts durations
 
 # One pytest worker per core, and one more, because tests often wait for other hosts. Each needs up to 2 GB of memory.
 CORES := $(shell cores=$$(env -u OMP_NUM_THREADS nproc); echo $$((cores < 8 ? cores : 8)))
@@ -40,7 +40,7 @@ check: $(VENV)/.dev ## check style, import layers, types and the tests affected 
 	@echo "== pytest";       files=$$($(BIN)/python tests/affected.py); \
 	  [ -z "$$files" ] || $(BIN)/python -m pytest -m "$(UNMARKED)" --for-seconds 25 $$files
 
-CI_PARTS := test-unmarked test-long test-cover test-gpu test-float8 test-pretrained test-oldest docs test-demo acceptance
+CI_PARTS := test-unmarked test-long test-cover test-gpu test-float8 test-torchvision test-pretrained test-oldest docs test-demo acceptance
 test-ci: ## run the tests that CI adds to `make test`, with the list in tests/ci.txt; 40 minutes
 	@$(MAKE) --no-print-directory --keep-going --jobs=1 TIER=ci $(CI_PARTS)
 
@@ -71,6 +71,20 @@ test-float8: $(VENV)/.dev
 	  -k torchao $(REPORT) $(ARGS)
 	@PYTHONPATH=$(abspath $(TORCHAO)) $(BIN)/python -m pytest tests/gpu/test_large_model_defaults.py -m gpu \
 	  $(REPORT) --junitxml=$(DURATIONS)/$@-gpu.xml $(ARGS)
+
+# PyPI's torchvision needs a CUDA build of PyTorch. conda-forge's loads beside the CPU build, given its newer libstdc++.
+TORCHVISION := build/torchvision-0.28.0
+$(TORCHVISION):
+	@micromamba create --yes --quiet --no-deps --prefix $(abspath $@) --channel conda-forge \
+	  'torchvision=0.28.0=cpu_py311*' libstdcxx > /dev/null || { rm -rf $@; exit 1; }
+
+test-torchvision bench-images: $(TORCHVISION)
+test-torchvision bench-images: export PYTHONPATH = $(abspath $(TORCHVISION))/lib/python3.11/site-packages
+test-torchvision bench-images: export LD_LIBRARY_PATH = $(abspath $(TORCHVISION))/lib
+test-torchvision: $(VENV)/.dev
+	@$(BIN)/python -c 'import torchvision'  # The tests would otherwise skip.
+	@$(BIN)/python -m pytest tests/data/sources/test_image_augmentation.py tests/cli/test_photo_recipe.py \
+	  -m 'not slow' -k torchvision $(REPORT) $(ARGS)
 
 test-demo: $(VENV)/.runtime
 	@$(call unless_passed,$(MAKE) --no-print-directory demo)

@@ -26,7 +26,7 @@ from trainingkit_lab.bench.tasks import debian_folder, resnet
 NAMES = benchmark_names()
 NEEDS: dict[str, str] = {"precision": "has_images"}
 NEEDS |= {"balance": "can_limit_cpu", "chaos": "can_lab", "exchange": "can_lab", "finetune": "tiny_default_model"}
-NEEDS |= {"network": "can_lab"}
+NEEDS |= {"network": "can_lab", "images": "has_torchvision"}
 NEEDS |= {"efficiency": "can_lab_with_cpu_limits", "layouts": "can_lab_with_cpu_limits"}
 NEEDS |= {"headline": "cached_scratch_curve", "scale": "can_lab", "cluster": "can_lab_with_cpu_limits"}
 """The fixture that provides what a benchmark's smallest run needs, or skips it."""
@@ -132,6 +132,12 @@ def test_minimal_benchmark_run_writes_json_and_html(name: str, tmp_path: Path, r
     assert (result.bench, result.command) == (name, shlex.join(["trainingkit", *words]))
     assert result.settings and (result.rows or result.checks)
     assert ended.code == (0 if benchmark.passed(result) else 1), ended.stderr
+
+
+@pytest.fixture
+def has_torchvision() -> None:
+    """Skip the test unless torchvision is installed."""
+    pytest.importorskip("torchvision")
 
 
 @pytest.fixture
