@@ -138,3 +138,17 @@ def test_a_run_resumes_without_its_damaged_records(bucket: Bucket, run: RunFolde
     shutil.rmtree("runs")
     train(bucket, 4)
     assert first_step(run) == 2 and safe_steps(bucket) == [2, 4]
+
+
+@pytest.mark.parametrize("copies_left", [1, 0])
+def test_a_damaged_tokenizer_does_not_stop_a_resume(
+    bucket: Bucket, run: RunFolder, snapshots: Snapshots, copies_left: int
+) -> None:
+    (run.root / "preprocessing").mkdir()
+    (run.root / "preprocessing/tokenizer.json").write_text("{}")
+    end_job(new_job(run, snapshots), 2)
+    for name in ("preprocessing.zip", "preprocessing-copy.zip")[: 2 - copies_left]:
+        [key] = (key for key in bucket.sizes("run/jobs/") if key.endswith(f"/{name}"))
+        bucket.put(key, bucket.get(key)[:20])
+    assert safe_steps(bucket) == [2]
+    assert (on_empty_machine(bucket).root / "preprocessing/tokenizer.json").is_file() == bool(copies_left)

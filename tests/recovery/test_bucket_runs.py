@@ -297,6 +297,40 @@ def test_uploads_continue_without_the_first_host(machines: Machines, bucket: Buc
     assert (status["state"], status["step"]) == ("finished", 8)
 
 
+def test_an_upload_outlasts_the_loss_of_a_sender(machines: Machines, bucket: Bucket) -> None:
+    has_tried = threading.Event()
+    is_released = threading.Event()
+
+    def delay_tensors(request: Request) -> int | None:
+        is_tensor = request.method == "PUT" and request.key.endswith(".safetensors")
+        if is_tensor and request.key_id == "second-host":
+            has_tried.set()
+            return 403
+        return 403 if is_tensor and not is_released.is_set() else None
+
+    bucket.fault = delay_tensors
+    hosts = [machines.new(), machines.new()]
+    points = machines.points(hosts[0])
+    points.arm("step.begin", 3)
+    overrides = (f"sync.codec={INT4}", "membership.grace_s=4", "snapshot.keep=100", "run.steps=10000")
+    first = machines.start(hosts[0], *machines.train_words(*overrides), *HOSTS, "1:2")
+    second = join(machines, first, hosts[1], AWS_ACCESS_KEY_ID="second-host")
+    machines.wait_at("step.begin", hosts, [first, second])
+    until(has_tried.is_set, deadline_s=DEADLINE_S, what="the second host's upload")
+    destroy([second], hosts[1:])
+    points.release("step.begin")
+    until(lambda: saved_step(machines.run_folder(hosts[0])) > 4, deadline_s=DEADLINE_S, what="a later snapshot")
+    is_released.set()
+    until(machines.steps, deadline_s=DEADLINE_S, what="the first upload")
+    destroy([first], hosts[:1])
+    for name, step in machines.manifests().items():
+        if step > 2:
+            bucket.delete(f"{machines.key}/manifests/{name}.json")
+    machine = machines.new()
+    machines.train(machine, "run.steps=4")
+    assert first_step(machines.run_folder(machine)) == 2
+
+
 def test_only_host_with_credentials_uploads_before_it_leaves(machines: Machines) -> None:
     owner = machines.new()
     machines.points(owner).arm("step.begin", 3)

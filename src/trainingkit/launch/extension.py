@@ -16,6 +16,7 @@ from trainingkit.config.pretrain import PretrainSection
 from trainingkit.config.recipe import Recipe, load_run_recipe
 from trainingkit.config.saved import read_upgraded_table
 from trainingkit.core import toml
+from trainingkit.core.bucket_state import own_url
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import short_path
 from trainingkit.core.folderlock import RELEASE_WAIT_S
@@ -77,7 +78,7 @@ def extension_command(run: RunFolder) -> str | None:
     if not tokens:
         return None
     options = ["--tokens", format_count(2 * tokens).replace(" ", ""), *HostRecord.read(run).resume_options]
-    return shlex.join(["trainingkit", "resume", short_path(run.root), *options])
+    return shlex.join(["trainingkit", "resume", own_url(run) or short_path(run.root), *options])
 
 
 def rewind_if_extended(run: RunFolder, recipe: Recipe, *, has_peers: bool = False) -> None:

@@ -25,7 +25,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.urls import as_url, is_url
 from trainingkit.recovery import layout, manifest
 from trainingkit.recovery.bucket.objects import FIELD, DamagedInBucket, JobState, RemoteRun, StoredSnapshot, for_each
-from trainingkit.recovery.bucket.records import PREPROCESSING, RECORDS, SILENT_S, download_records
+from trainingkit.recovery.bucket.records import SILENT_S, download_records
 from trainingkit.recovery.journal.rollback import History, read_history, repeat_rollback, write_history
 from trainingkit.recovery.locate import publish_copied
 from trainingkit.recovery.manifest import FROZEN, MODEL, Manifest
@@ -59,7 +59,7 @@ def open_run(path: str | os.PathLike[str], *, records_only: bool = False) -> Run
             for folder in (run.metrics_folder, run.root / "preprocessing"):
                 shutil.rmtree(folder, ignore_errors=True)
         identities = [snapshot.identity for snapshot in snapshots]
-        _download_newest_records(remote, jobs, run, [RECORDS] if records_only else [RECORDS, PREPROCESSING])
+        _download_newest_records(remote, jobs, run, records_only=records_only)
         write_history(run, state.history)
         if not records_only:  # `status` must not take a snapshot away from a running export.
             for folder, local in _local_snapshots(run).items():
@@ -110,7 +110,7 @@ def refresh(run: RunFolder) -> None:
         if not local or (is_other_job and (len(state.history.rollbacks), newest) >= local_progress):
             for point in state.history.rollbacks[len(history.rollbacks) :] if local else ():
                 repeat_rollback(run, point)
-            _download_newest_records(remote, jobs, run, [RECORDS, PREPROCESSING])
+            _download_newest_records(remote, jobs, run)
             history = state.history
             write_history(run, history)
         snapshots = [snapshot for snapshot in snapshots if snapshot.belongs_to(history)]
@@ -215,11 +215,11 @@ def _has_rollback_targets(history: History, snapshots: Sequence[StoredSnapshot])
 
 
 def _download_newest_records(
-    remote: RemoteRun, jobs: Mapping[str, JobState], run: RunFolder, archives: Sequence[str]
+    remote: RemoteRun, jobs: Mapping[str, JobState], run: RunFolder, *, records_only: bool = False
 ) -> None:
     for job in jobs:
         try:
-            download_records(remote, job, run, archives)
+            download_records(remote, job, run, records_only=records_only)
             return
         except DamagedInBucket as error:
             LOG.warning("The records of a job are not used: %s", error.problem)

@@ -5,7 +5,7 @@
     snapshots/UPLOAD/documents.zip   its JSON files
     frozen/CRC-NAME                  frozen weights, which all snapshots share
     jobs/JOB/state.json              whether the job is alive, and the run's ID and rollbacks
-    jobs/JOB/*.zip                   the recipe (twice), the records and the tokenizer
+    jobs/JOB/*.zip                   the records, and two copies of the recipe and of the tokenizer
 
 UPLOAD is `step-N-JOB-RANDOM`. No key is written by two jobs, except those of frozen weights, which name their contents.
 """
@@ -95,6 +95,11 @@ class StoredSnapshot:
     def documents(self) -> set[str]:
         """The names of its JSON files."""
         return {name for name in self.manifest.files if not name.endswith(SUFFIX)}
+
+    @property
+    def tensors(self) -> dict[str, FileRecord]:
+        """The records of its tensor files."""
+        return {name: record for name, record in self.manifest.files.items() if name.endswith(SUFFIX)}
 
     def belongs_to(self, history: History) -> bool:
         """Return whether it is a snapshot of this run that no rollback has undone."""

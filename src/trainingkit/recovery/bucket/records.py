@@ -5,10 +5,10 @@ Each job uploads all of it under its own name, and starts from the records of th
 
 from __future__ import annotations
 
+import contextlib
 import re
 import threading
 import time
-from collections.abc import Collection
 from pathlib import Path
 
 from trainingkit.core.bucket_state import BucketState, run_url
@@ -24,6 +24,8 @@ RECORDS, PREPROCESSING = "records.zip", "preprocessing.zip"
 """The tokenizer has its own archive, because it does not change and `status` does not need it."""
 SETTINGS = "settings.zip"
 """A second copy of the small files, without which no snapshot can be resumed."""
+PREPROCESSING_COPY = "preprocessing-copy.zip"
+"""A trained tokenizer may exist nowhere else."""
 REPORT_EVERY_S = 60.0
 SILENT_S = 600.0
 """A job that has not reported for this long counts as ended."""
@@ -84,8 +86,10 @@ class Reporter:
                 return
             history = read_history(run)  # A rollback may follow `stop`, and belongs to the next job.
             settings = _list_settings(run)
+            preprocessing = list_files(run, run.root / "preprocessing")
             archives = {
-                PREPROCESSING: list_files(run, run.root / "preprocessing"),
+                PREPROCESSING: preprocessing,
+                PREPROCESSING_COPY: preprocessing,
                 SETTINGS: settings,
                 RECORDS: settings | _list_records(run),
             }
@@ -120,7 +124,7 @@ def replace_records(run: RunFolder, *, earlier_job: str) -> None:
         LOG.warning("The recipe in the bucket may differ from the local one: %s", error)
 
 
-def download_records(remote: RemoteRun, job: str, run: RunFolder, archives: Collection[str]) -> None:
+def download_records(remote: RemoteRun, job: str, run: RunFolder, *, records_only: bool) -> None:
     """Replace the folder's records with those of a job. Raise DamagedInBucket before anything has changed."""
 
     def read(archive: str) -> dict[Path, bytes]:
@@ -128,17 +132,21 @@ def download_records(remote: RemoteRun, job: str, run: RunFolder, archives: Coll
         entries = unzip(remote.read(key), key, owner=job)
         return {run.root / name: content for name, content in entries if _is_record(name)}
 
-    files: dict[Path, bytes] = {}
-    for archive in archives:
-        try:
-            files |= read(archive)
-        except DamagedInBucket as error:
-            if archive != RECORDS:
-                raise
-            files |= read(SETTINGS)
-            LOG.warning("The metrics in the bucket are not used: %s", error.problem)
+    def read_preprocessing() -> dict[Path, bytes]:
+        for archive in (PREPROCESSING, PREPROCESSING_COPY):
+            with contextlib.suppress(DamagedInBucket):
+                return read(archive)
+        LOG.warning("The tokenizer in the bucket is damaged, so it is built again from the recipe and its data.")
+        return {}
+
+    files = {} if records_only else read_preprocessing()
+    try:
+        files |= read(RECORDS)
+    except DamagedInBucket as error:
+        files |= read(SETTINGS)
+        LOG.warning("The metrics in the bucket are not used: %s", error.problem)
     for path in (run.skips, *run.outcomes_folder.glob("rank-*.json")):
-        if RECORDS in archives and path not in files:
+        if path not in files:
             path.unlink(missing_ok=True)
     for path, content in files.items():
         path.parent.mkdir(parents=True, exist_ok=True)

@@ -8,8 +8,8 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
-from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
@@ -31,6 +31,9 @@ class Upload:
         folder: Holds hard links to the files, so that the local retention cannot take them away.
         files: The tensor files that this rank sends.
         snapshot: On the committer, the whole snapshot. `folder` then has the JSON files too.
+        spares: The disk's other tensor files, linked in `spare_folder` in case the ranks that send them are lost.
+        may_exist: Whether such a rank may have sent some of `files` already.
+        optional: The files for which the committer does not wait. The snapshot omits those that have not arrived.
     """
 
     name: str
@@ -38,14 +41,31 @@ class Upload:
     folder: Path
     files: Mapping[str, FileRecord]
     snapshot: StoredSnapshot | None
+    spares: Mapping[str, FileRecord] = field(default_factory=dict)
+    may_exist: bool = False
+    optional: set[str] = field(default_factory=set)
+
+    @property
+    def spare_folder(self) -> Path:
+        """A folder of its own, because each rank deletes its links in `folder` once it has sent them."""
+        return self.folder.with_name(f"{self.name}-spare")
 
     def discard(self) -> None:
         """Delete the links. Other ranks on this disk may still have theirs in the same folder."""
-        for name in (*self.files, *(self.snapshot.documents if self.snapshot else ())):
-            with contextlib.suppress(OSError):
-                (self.folder / name).unlink()
+        _remove_links(self.folder, (*self.files, *(self.snapshot.documents if self.snapshot else ())))
+
+    def discard_spares(self) -> None:
+        """Delete the links that were kept for other ranks."""
+        if self.spares:
+            _remove_links(self.spare_folder, self.spares)
+
+
+def _remove_links(folder: Path, names: Iterable[str]) -> None:
+    for name in names:
         with contextlib.suppress(OSError):
-            self.folder.rmdir()
+            (folder / name).unlink()
+    with contextlib.suppress(OSError):
+        folder.rmdir()
 
 
 class _Cancelled(Exception):
@@ -60,6 +80,7 @@ class Sender:
         on_problem: Receives the reason for a delay, and "" once it has passed.
 
     Attributes:
+        uploads: What it sends.
         step: The step of the first upload.
         is_sending: Whether the committer may have to wait for some of this rank's files.
         others_are_done: Set by the owner once no rank is sending. A file that is still missing then will never come.
@@ -82,7 +103,7 @@ class Sender:
         self._sent_s = self._began_s
         self._sent_bytes: dict[str, int] = {}
         self._remote = remote
-        self._uploads = uploads
+        self.uploads = uploads
         self._publish = publish
         self._on_problem = on_problem
         self._is_cancelled = threading.Event()
@@ -96,7 +117,7 @@ class Sender:
 
     def estimate_upload_s(self) -> float:
         """Return how long this rank's part of a whole snapshot takes at the rate so far, or a lower bound for that."""
-        size = sum(record.bytes for record in self._uploads[0].files.values())
+        size = sum(record.bytes for record in self.uploads[0].files.values())
         if not size:
             return 0.0
         if sent := sum(self._sent_bytes.copy().values()):
@@ -109,57 +130,60 @@ class Sender:
 
     def _run(self) -> None:
         try:
-            for upload in self._uploads:
+            for upload in self.uploads:
                 failpoint("upload.begin", upload.step)
                 self._send_files(upload)
                 # The committer's later files must not keep it waiting for a file of this upload that was deleted.
-                self.is_sending = upload.snapshot is None and upload is not self._uploads[-1]
+                self.is_sending = upload.snapshot is None and upload is not self.uploads[-1]
                 if upload.snapshot is not None:
-                    self._complete(upload.snapshot, upload.folder)
+                    self._complete(upload.snapshot, upload)
         except _Cancelled:
             pass
         finally:
             self.is_sending = False
-            for upload in self._uploads:
+            for upload in self.uploads:
                 upload.discard()
 
     def _send_files(self, upload: Upload) -> None:
         def send(name: str) -> None:
             record = upload.files[name]
             key = file_key(upload.name, name, record)
-            if not (name.startswith(FROZEN) and self._remote.size(key) == record.bytes):
+            may_exist = upload.may_exist or name.startswith(FROZEN)
+            if not (may_exist and self._remote.size(key) == record.bytes):
                 self._remote.upload(upload.folder / name, key, partial(self._note_part, key))
             failpoint("upload.file", upload.step)
 
         for_each(upload.files, lambda name: self._persist(lambda: send(name)))
 
-    def _complete(self, snapshot: StoredSnapshot, folder: Path) -> None:
-        documents = {name: folder / name for name in snapshot.documents}
+    def _complete(self, snapshot: StoredSnapshot, upload: Upload) -> None:
+        documents = {name: upload.folder / name for name in snapshot.documents}
         self._persist(lambda: self._remote.write(f"snapshots/{snapshot.name}/{DOCUMENTS}", zip_files(documents)))
-        if self._wait_for_files(snapshot):
-            failpoint("upload.written", snapshot.step)
-            self._persist(lambda: self._publish(snapshot))
-        else:
-            self._set_problem(f"Files of step {snapshot.step} were deleted from the bucket during its upload.")
+        missing = self._wait_for_files(snapshot, upload.optional)
+        if not missing <= upload.optional:
+            self._set_problem(f"Files of step {snapshot.step} were lost with their host, or deleted from the bucket.")
+            return
+        files = {name: record for name, record in snapshot.manifest.files.items() if name not in missing}
+        stored = replace(snapshot, manifest=replace(snapshot.manifest, files=files))
+        failpoint("upload.written", snapshot.step)
+        self._persist(lambda: self._publish(stored))
 
-    def _wait_for_files(self, snapshot: StoredSnapshot) -> bool:
-        """Return True once the bucket has all tensor files, or False if it never will."""
-        documents = snapshot.documents
-        tensors = {name: record for name, record in snapshot.manifest.files.items() if name not in documents}
-        missing = {file_key(snapshot.name, name, record): record.bytes for name, record in tensors.items()}
+    def _wait_for_files(self, snapshot: StoredSnapshot, optional: set[str]) -> set[str]:
+        """Wait until the bucket has all tensor files that are needed, or never will. Return the missing ones."""
+        tensors = snapshot.tensors
+        missing = {file_key(snapshot.name, name, record): name for name, record in tensors.items()}
 
         def look() -> None:
             for folder in {key.rpartition("/")[0] for key in missing}:
                 for key, size in self._remote.sizes(folder).items():
-                    if missing.get(key) == size:
+                    if key in missing and tensors[missing[key]].bytes == size:
                         del missing[key]
 
         pause_s = FIRST_PAUSE_S
         while True:
             is_last_look = self.others_are_done
             self._persist(look, is_progress=False)
-            if not missing or is_last_look:
-                return not missing
+            if is_last_look or optional.issuperset(missing.values()):
+                return set(missing.values())
             pause_s = self._pause(pause_s)
 
     def _persist(self, request: Callable[[], None], *, is_progress: bool = True) -> None:

@@ -42,12 +42,19 @@ class _DiskFiles(NamedTuple):
 
 
 def plan_upload(
-    run: RunFolder, target: SnapshotTarget, access: Access, step: int, stored: Collection[tuple[int, float]]
+    run: RunFolder,
+    target: SnapshotTarget,
+    access: Access,
+    step: int,
+    stored: Collection[tuple[int, float]],
+    *,
+    is_elastic: bool,
 ) -> Upload | None:
     """Return this rank's part of the upload of `step`, with its files linked. All ranks must call this.
 
     Args:
         stored: The identities of the snapshots that the bucket has.
+        is_elastic: Whether the job may continue without some ranks, whose files others must then send.
 
     Returns:
         None on all ranks if the bucket has this snapshot already, or if the disks lack some of it.
@@ -73,7 +80,9 @@ def plan_upload(
     source = layout.published_path(target.folder, step)
     folder = run.outbox / name
     own = {file: records[target.disks.leader][file] for file, rank in senders.items() if rank == target.rank}
-    upload = Upload(name, step, folder, own, None)
+    on_disk = records.get(target.rank, {}) if is_elastic else {}
+    spares = {file: record for file, record in on_disk.items() if file not in own}
+    upload = Upload(name, step, folder, own, None, spares)
 
     def link() -> None:
         nonlocal upload
@@ -82,6 +91,10 @@ def plan_upload(
                 folder.mkdir(parents=True, exist_ok=True)
             for file in own:
                 link_or_copy(source / file, folder / file)
+            if spares:
+                upload.spare_folder.mkdir(parents=True, exist_ok=True)
+            for file in spares:
+                link_or_copy(source / file, upload.spare_folder / file)
             if target.rank == access.committer:
                 # Replicas may round differently, so each checksum must be that of the disk that sends the file.
                 tensors = {file: records[target.disks.leader_of[rank]][file] for file, rank in senders.items()}

@@ -15,7 +15,7 @@ from functools import partial
 from typing import NamedTuple
 
 from trainingkit.core.background import in_background
-from trainingkit.core.bucket_state import BucketState, run_url
+from trainingkit.core.bucket_state import BucketState
 from trainingkit.core.errors import CheckpointError, PeerLost, StorageError, TrainingKitError
 from trainingkit.core.failpoints import failpoint
 from trainingkit.core.logging import LOG
@@ -27,6 +27,7 @@ from trainingkit.recovery.bucket.objects import FIELD, UPLOAD, RemoteRun, Stored
 from trainingkit.recovery.bucket.records import Reporter
 from trainingkit.recovery.bucket.retention import KeptSteps, prune
 from trainingkit.recovery.bucket.sending import Sender
+from trainingkit.recovery.bucket.transfers import Transfers
 from trainingkit.recovery.bucket.upload_plan import plan_upload
 from trainingkit.recovery.journal.rollback import read_history
 from trainingkit.recovery.writing import SnapshotTarget
@@ -54,26 +55,36 @@ class Uploads:
 
     Args:
         notify: Called with (event, text), also in the writer thread.
+        is_elastic: Whether the members may change. The next members' instance must then `inherit` from this one.
 
     Attributes:
         damaged: The uploads that a resume has found damaged.
     """
 
-    def __init__(self, run: RunFolder, target: SnapshotTarget, notify: Callable[[str, str], None]) -> None:
+    def __init__(
+        self, run: RunFolder, target: SnapshotTarget, notify: Callable[[str, str], None], *, is_elastic: bool = False
+    ) -> None:
         self.damaged: set[str] = set()
         self._run = run
         self._target = target
         self._notify = notify
+        self._is_elastic = is_elastic
         self._has_agreed = False
         self._access: Access | None = None
         self._remote: RemoteRun | None = None
         self._reporter: Reporter | None = None
-        self._sender: Sender | None = None
+        self._transfers = Transfers()
         self._warned_s = -math.inf
 
     def agree(self) -> Access | None:
         """Return the access to the bucket, or None for a local run. All ranks must call this."""
-        return self._access if self._has_agreed else self._agree_again()
+        if not self._has_agreed and (access := self._agree_again()) and self._is_elastic:
+            self._transfers.replace_lost_senders(self._target, RemoteRun(access.url), self._record_problem)
+        return self._access
+
+    def stay_local(self) -> None:
+        """Upload nothing, and leave the folder's job as it is."""
+        self._has_agreed = True
 
     def ends_without(self, ranks: Container[int]) -> bool:
         """Return whether no other rank could upload if these left. All ranks must call this."""
@@ -115,12 +126,11 @@ class Uploads:
         if step is not None:
             self.after_save(step, kept)
 
-    def continue_reporting(self) -> None:
-        """Take over the reports of this disk's job after a change of members, which has ended them."""
-        state = BucketState.read(self._run)
-        if self._target.disks.is_leader and state.commits and (url := run_url(self._run)):
-            self._reporter = Reporter(self._run, RemoteRun(url), state.job)
-            self._reporter.start()
+    def inherit(self, previous: Uploads) -> None:
+        """Continue the uploads and the reports that ran before a change of members. This needs no other rank."""
+        self.damaged = previous.damaged
+        self._transfers = previous._transfers
+        self._reporter = previous._reporter
 
     def after_save(self, step: int, kept: KeptSteps) -> None:
         """Start uploading the snapshot of `step`, unless an earlier upload is running. All ranks must call this."""
@@ -130,6 +140,7 @@ class Uploads:
         if any(state.is_busy for state in states):
             self._report_delay(f"Step {step} is not uploaded, because an earlier upload is still running.", states)
             return
+        self._transfers.cancel()  # They have ended, so this only releases their spare files.
         access = access if access.is_final else self._agree_again()
         assert access is not None and self._remote is not None
         if self._target.rank == access.committer:
@@ -139,7 +150,9 @@ class Uploads:
         uploads = []
         try:
             for each in steps:
-                if upload := plan_upload(self._run, self._target, access, each, committer.stored):
+                if upload := plan_upload(
+                    self._run, self._target, access, each, committer.stored, is_elastic=self._is_elastic
+                ):
                     uploads.append(upload)
         except PeerLost:
             raise
@@ -147,7 +160,7 @@ class Uploads:
             self._notify("upload", f"Warning: Step {step} is not uploaded. {error.problem} Found: {error.found}.")
         if uploads and self._target.rank in access.ranks:
             publish = partial(self._publish, access, kept, [upload.name for upload in uploads])
-            self._sender = Sender(self._remote, uploads, publish, self._record_problem)
+            self._transfers.senders = [Sender(self._remote, uploads, publish, self._record_problem)]
 
     def finish(
         self,
@@ -195,8 +208,7 @@ class Uploads:
 
     def cancel_uploads(self) -> None:
         """Give up the running uploads. This needs no other rank."""
-        if self._sender is not None:
-            self._sender.cancel()
+        self._transfers.cancel()
 
     def close(self, *, has_ended: bool) -> None:
         """End the threads. With `has_ended`, upload the records once more. This needs no other rank."""
@@ -248,20 +260,18 @@ class Uploads:
 
     def _gather(self, access: Access) -> list[_RankState]:
         """Return the states of all ranks, and record the committer's on the other disks."""
-        sender = self._sender
+        transfers = self._transfers
 
         def describe() -> _RankState:
-            state = _RankState(False, False, "")
-            if sender is not None:
-                state = _RankState(sender.is_busy(), sender.is_sending, sender.problem)
+            state = _RankState(transfers.is_busy(), transfers.is_sending, transfers.problem)
             if self._target.rank != access.committer:
                 return state
             steps = tuple(layout.step_of(path) or 0 for path in layout.published_paths(self._target.folder))
             return state._replace(stored=tuple(BucketState.read(self._run).snapshots), local_steps=steps)
 
         states = on_all_ranks(self._target.group, describe, doing=_DOING)
-        if sender is not None and not any(state.is_sending for state in states):
-            sender.others_are_done = True
+        if not any(state.is_sending for state in states):
+            transfers.expect_no_more_files()
         if self._target.disks.is_leader and self._target.rank in access.ranks:
             summary = self._summarize(states)
             # The committer's thread may have added a snapshot meanwhile.
@@ -285,9 +295,9 @@ class Uploads:
 
         If it does not suffice, the older snapshot is the newest that can still become safe.
         """
-        sender = self._sender
         needed_s = 0.0
-        if sender is not None:
+        if self._transfers.senders:
+            sender = self._transfers.senders[0]
             needed_s = math.inf if sender.step == step else ESTIMATE_MARGIN * sender.estimate_upload_s()
         times = on_all_ranks(self._target.group, lambda: (needed_s, left_s), doing=_DOING)
         all_needed_s, all_left_s = zip(*times, strict=True)
@@ -296,13 +306,13 @@ class Uploads:
 
     def _wait(self, patience_s: float, time_left_s: Callable[[], float]) -> bool:
         """Return True once no rank is uploading, or False if the time is up."""
-        sender = self._sender
+        transfers = self._transfers
         anywhere = partial(any_rank, self._target.group, doing=_DOING)
         began_s = time.monotonic()
-        while anywhere(sender is not None and sender.is_busy(wait_s=0.2)):
-            is_recent = sender is not None and time.monotonic() - max(began_s, sender.progressed_s) < patience_s
-            if anywhere(time_left_s() < 0) or not anywhere(is_recent):
+        while anywhere(transfers.is_busy(wait_s=0.2)):
+            progressed_s = max([began_s, *(sender.progressed_s for sender in transfers.senders)])
+            if anywhere(time_left_s() < 0) or not anywhere(time.monotonic() - progressed_s < patience_s):
                 return False
-            if not anywhere(sender is not None and sender.is_sending) and sender is not None:
-                sender.others_are_done = True
+            if not anywhere(transfers.is_sending):
+                transfers.expect_no_more_files()
         return True

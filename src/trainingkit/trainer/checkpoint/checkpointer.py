@@ -144,7 +144,7 @@ class Checkpointer:
             after_publish=lambda: self.uploads.after_save(self._writing_step, self._kept_steps),
             warn=lambda text: notify("damaged", f"Warning: {text}"),
         )
-        self.uploads = Uploads(session.run, self._snapshots.target, notify)
+        self.uploads = Uploads(session.run, self._snapshots.target, notify, is_elastic=session.membership is not None)
         self._kept_steps = self._list_kept_steps()
         self._collector: ShardCollector | None = None
         if isinstance(config, Recipe) and section.collect and spans_disks(session):
@@ -159,7 +159,6 @@ class Checkpointer:
         """Take over from the checkpointer of a runtime that was rebuilt in mid-run."""
         self._pretrained, self._improvements = state_dict[PRETRAINED], state_dict[IMPROVEMENTS]
         self._may_lack_best = True
-        self.uploads.continue_reporting()
         self._memory = state_dict.get("memory")
         if "memory" not in state_dict and self._memory_every:
             self._memory, _ = self._find_in_memory_snapshots()
@@ -168,7 +167,6 @@ class Checkpointer:
         """Wait until the pending snapshot finishes or fails because of a lost rank, then free the staging buffers."""
         with contextlib.suppress(CheckpointError):
             self._snapshots.close()
-        self.uploads.close(has_ended=False)
 
     def requests_snapshot(self) -> bool:
         """Return whether this rank requests a snapshot after the current step."""

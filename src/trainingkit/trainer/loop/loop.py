@@ -200,6 +200,8 @@ class Loop:
 
     def install(self, runtime: Runtime) -> None:
         """Continue on a new runtime."""
+        if hasattr(self, "runtime"):  # A worker that joins has none yet.
+            runtime.checkpointer.uploads.inherit(self.runtime.checkpointer.uploads)
         self.runtime = runtime
         self.is_leave_due = False
         self.timed_steps.clear()

@@ -65,6 +65,7 @@ def save_alone(
         )
         checkpointer = Checkpointer(alone, state, SingleProcess(state.model), lambda _event, text: notify(text))
         checkpointer.load_state_dict({**checkpointer_state, "memory": None})
+        checkpointer.uploads.stay_local()  # The hub's job may be continuing.
         feed = progress.position["feed"]
         position = {**progress.position, "feed": feed and {**feed, "mark": None}}  # the next rank 0 has other batches
         loop_state = state.state_dict() | position | {TENSORS: state.kept.tensors()} | data_digest(state.data)
