@@ -94,9 +94,10 @@ def test_load_balancing_loss_applies_only_to_the_training_of_new_runs(is_on):
     info, ids = recipe.data_section().open().info, torch.randint(270, (2, 16))
     model, plain = recipe.build_model(info), AutoModelForCausalLM.from_config(AutoConfig.from_pretrained("moe.json"))
     plain.load_state_dict(model.state_dict())
-    for is_training in (True, False):
-        expected = plain(ids, labels=ids, output_router_logits=is_training).loss
-        torch.testing.assert_close(model.train(is_training)(ids, labels=ids).loss, expected)
+    cross_entropy = plain(ids, labels=ids, output_router_logits=False).loss
+    torch.testing.assert_close(model.eval()(ids, labels=ids).loss, cross_entropy)
+    # An even load adds 0.5 * 2. tests/models/test_experts.py checks the exact value.
+    assert (model.train()(ids, labels=ids).loss - cross_entropy).item() == pytest.approx(1, abs=0.1)
     options = {"min_new_tokens": 2, "max_new_tokens": 2, "use_cache": True, "pad_token_id": 0}
     assert model.generate(ids, attention_mask=torch.ones_like(ids).triu(), **options).shape == (2, 18)
     assert not recipe.model_section().training_warnings(info)
@@ -106,10 +107,8 @@ def test_load_balancing_loss_applies_only_to_the_training_of_new_runs(is_on):
     assert load_run_recipe(stored).build_model(info).config.output_router_logits == is_on
 
 
-@pytest.mark.parametrize("changes", [{"model_type": "llama4_text"}, {"router_aux_loss_coef": 0.0}], ids=str)
-@pytest.mark.long_variants
-def test_experts_that_cannot_be_balanced_get_a_warning(command, changes):
-    _, output = dry_run(command, "train", "pretrain", *make_set_options(*write_moe_config(**changes)))
+def test_experts_that_cannot_be_balanced_get_a_warning(command):
+    _, output = dry_run(command, "train", "pretrain", *make_set_options(*write_moe_config(router_aux_loss_coef=0.0)))
     assert "The experts are not balanced" in output
 
 

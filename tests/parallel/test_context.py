@@ -15,7 +15,7 @@ from ranks import Context, Pool
 from support import families
 from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.models.chunked_loss import chunk_loss
-from trainingkit.models.expert_balance import balance_experts
+from trainingkit.models.experts import prepare_experts
 from trainingkit.models.masking import MaskInputs
 from trainingkit.models.packing import remove_padding
 from trainingkit.models.packing.documents import attend_within_documents
@@ -43,7 +43,7 @@ def build(kind: str, head: str = "AutoModelForCausalLM", /, **more: Any) -> Any:
 
 def balanced_experts() -> Any:
     model = build("mixtral", num_key_value_heads=2, num_local_experts=4, router_aux_loss_coef=1.0)
-    balance_experts(model)
+    prepare_experts(model, balances=True, is_pretraining=True)
     return model
 
 

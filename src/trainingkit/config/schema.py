@@ -289,6 +289,7 @@ class Recipe(KitConfig):
             freeze(model, section.freeze)
         if self.lora.rank:
             add_adapters(model, self.lora)
+        section.prepare_experts(model, self.run.steps)
         if info.has_soft_labels and self.model["kind"] == "hf":
             from trainingkit.models.soft_labels import accept_soft_labels
 

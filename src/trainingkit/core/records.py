@@ -29,6 +29,11 @@ time that did not overlap with the backward pass; overlapped time is recorded in
 SPEED_EVENT = "speed"
 HOSTS_EVENT = "hosts"
 """The periodic event whose `detail` describes the links and the work of invited hosts."""
+EXPERTS_EVENT = "experts"
+"""The periodic event whose `detail` has the `least` and the `most` tokens of any expert, as parts of an equal share.
+
+`layers` has both figures for each layer.
+"""
 
 
 @dataclass(frozen=True)

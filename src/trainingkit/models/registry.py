@@ -57,6 +57,9 @@ class ModelSection(Section):
         """
         return (self if weights else self.without_weights()).build(info)
 
+    def prepare_experts(self, model: nn.Module, steps: int | None) -> None:
+        """Set up the balancing of experts for a run of `steps` steps, once it is known which parameters train."""
+
     def defers_random_weights(self, info: DataInfo) -> bool:
         """Return whether the weights are random, and a rank draws only its part; see `models.initialization`."""
         return False

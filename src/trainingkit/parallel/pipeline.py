@@ -243,7 +243,7 @@ class Pipeline(nn.Module):
         seed = torch.randint(SEED_RANGE, (), device="cpu")
         dist.broadcast(seed, group_src=0, group=self._mesh.host_group("pipeline"))
         for stage in self._local_stages.values():
-            stage.begin(int(seed), device.type, dtype)
+            stage.begin(int(seed), device.type, dtype, divided.real)
         schedule, stages = self._schedule(divided, dtype)
         with self._with_tied_rows(batch), contextlib.ExitStack() as running:
             for each in stages if divided.shapes else ():

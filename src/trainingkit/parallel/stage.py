@@ -20,6 +20,7 @@ from torch import nn
 
 from trainingkit.compat.modules import parameter_table
 from trainingkit.device.generators import seed_generators, seeded
+from trainingkit.models.experts.load import expert_loads
 from trainingkit.parallel.blocks import ModelOutline, block_names, preserve_buffers
 from trainingkit.parallel.stubs import OutputForm, RemoteModule, replace_module
 
@@ -53,6 +54,7 @@ class Stage(nn.Module):
         self._received: list[torch.Tensor] = []
         self._first_block = blocks.start
         self._seed: int | None = None
+        self._first_filler_seed = 0
         self._device_type = "cpu"
         self._autocast: tuple[str, torch.dtype] | None = None
         self._sent_dtypes: dict[Any, list[torch.dtype]] = {}
@@ -74,14 +76,16 @@ class Stage(nn.Module):
         self.model = model
         model.register_forward_pre_hook(self._seed_blocks)
 
-    def begin(self, seed: int, device_type: str, dtype: torch.dtype | None) -> None:
+    def begin(self, seed: int, device_type: str, dtype: torch.dtype | None, real: int) -> None:
         """Start a training batch.
 
         Args:
             seed: The seed of the first micro-batch.
             dtype: The autocast dtype, or None to compute without autocast.
+            real: The number of micro-batches with samples. Further ones only fill the schedule.
         """
         self._seed = seed
+        self._first_filler_seed = seed + real
         self._device_type = device_type
         self._autocast = None if dtype is None else (device_type, dtype)
 
@@ -105,7 +109,7 @@ class Stage(nn.Module):
         # A training pass without gradients is PyTorch's shape inference.
         infers_shapes = self.training and not torch.is_grad_enabled()
         precision = torch.autocast(*self._autocast) if self._autocast and self.training else contextlib.nullcontext()
-        with preserve_buffers(self.model) if infers_shapes else self._micro_batch_rng(), precision:
+        with preserve_buffers(self.model) if infers_shapes else self._next_micro_batch(), precision:
             output = self._run(*received, **batch)
         if not self.training:
             return output
@@ -126,11 +130,15 @@ class Stage(nn.Module):
             self._received = []
 
     @contextlib.contextmanager
-    def _micro_batch_rng(self) -> Iterator[None]:
+    def _next_micro_batch(self) -> Iterator[None]:
+        """Seed the next micro-batch. If it is a filler, its tokens do not count as the experts' load."""
         if self._seed is None:
             yield
             return
-        with seeded(self._seed, self._device_type):
+        with seeded(self._seed, self._device_type), contextlib.ExitStack() as filler:
+            if self._seed >= self._first_filler_seed:
+                for load in expert_loads(self.model):
+                    filler.enter_context(load.paused())
             yield
         self._seed += 1
 

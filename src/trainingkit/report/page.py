@@ -169,6 +169,7 @@ def render_template(file: str, plots: list[Figure], /, *, live: bool = False, **
 
 def build_plots(run: RunData, table: StepTable, comparison: summary.Comparison) -> list[Figure]:
     """Return all plots in display order. A single-process run omits the traffic and per-rank plots."""
+    experts = figures.expert_load(run)
     return [
         figures.loss_against_step(run, table),
         figures.loss_against_time(run, table),
@@ -177,6 +178,7 @@ def build_plots(run: RunData, table: StepTable, comparison: summary.Comparison) 
         figures.phases_over_steps(table),
         *([] if run.is_single_process else [figures.phases_per_rank(comparison)]),
         *([figures.step_timeline(run.timelines)] if run.timelines else []),
+        *([experts] if experts.data else []),
     ]
 
 
@@ -197,6 +199,7 @@ def group_plots(plots: list[Figure]) -> list[tuple[str, list[Figure]]]:
     by_name = {plot.name: plot for plot in plots}
     names = {
         "Speed and network" if "bytes" in by_name else "Speed": ("throughput", "bytes"),
+        "Experts": ("experts",),
         "Time": ("loss-time", "phases"),
         "Ranks": ("ranks",),
         "One step": ("timeline",),

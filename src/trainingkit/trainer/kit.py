@@ -33,11 +33,13 @@ from trainingkit.core.logging import LOG, Detail
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.stateful import Stateful
 from trainingkit.device import is_gpu
+from trainingkit.models.experts.load import counts_load, expert_loads
 from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.sync.contract import NULL_CONTEXT
 from trainingkit.sync.loop_contract import ATTACH
 from trainingkit.trainer.callbacks.base import Callback
 from trainingkit.trainer.callbacks.dispatch import Dispatcher, check_callbacks, is_user_code
+from trainingkit.trainer.callbacks.expert_load import ExpertLoadReporter
 from trainingkit.trainer.callbacks.progress import Progress
 from trainingkit.trainer.callbacks.recording import Recorder, Timelines, Tracking, describe_gpu, start_record
 from trainingkit.trainer.checkpoint.journal import JournalRecorder
@@ -163,10 +165,12 @@ class Kit:
         self.replayed = start.replayed if start else None
         loop.begin()
         on_error = self._events.warn_unwritable
-        builtin = [
+        builtin: list[Callback] = [
             Recorder(session.run, lambda: start_record(state, loop.session, loop.runtime.sync), on_error),
             Timelines(state, session.run, session.device, on_error),
         ]
+        if counts_load(state.model):
+            builtin.append(ExpertLoadReporter(expert_loads(state.model), lambda: loop.session, self._events))
         trackers: list[Callback] = []
         if state.config.trackers:
             trackers.append(Tracking(describe_gpu(session.device, state.local_model) if is_gpu(session.device) else {}))

@@ -24,7 +24,6 @@ from trainingkit.core.files import user_path
 from trainingkit.core.logging import LOG
 from trainingkit.core.urls import as_url, check_url, is_url
 from trainingkit.models.attention import PORTABLE_ATTENTION
-from trainingkit.models.expert_balance import balance_experts
 from trainingkit.models.freezing import mark_stored_dtypes
 from trainingkit.models.lora import TASK_MODULES
 from trainingkit.models.masking import MaskInputs
@@ -75,7 +74,7 @@ class HfSection(ModelSection):
         description="for text data, load a vision-language model with its own class and train only its language model",
     )
     balance_experts: bool = Field(
-        default=True, description="with `from_scratch` or an export of `pretrain`: add the experts' load-balancing loss"
+        default=True, description="if a mixture's routers train, balance its experts by the router's bias or by a loss"
     )
     init: Initialization = Field(default="auto", description=INIT_DESCRIPTION)
     _omits_weights: bool = PrivateAttr(default=False)
@@ -153,15 +152,19 @@ class HfSection(ModelSection):
             _freeze_other_modalities(model)
         if loaded or self._omits_weights:
             _record_stored_dtypes(model, declared=declared, has_weights=loaded)
-        is_new = not (loaded or self._omits_weights)
-        # An export leaves the loss off, as inference needs. The recorded rate shows that `pretrain` has made it.
-        if self.balance_experts and (is_new or self.pretraining_lr()):
-            balance_experts(model)
         if type(model).__name__.endswith("ForMaskedLM") and info.objective != "masked_lm":
             by_bytes = info.bytes_per_token == 1.0
             mask_id = mask_token(self.pretrained_folder(), config, info.vocab_size, bytes_are_tokens=by_bytes)
             model.register_forward_pre_hook(MaskInputs(mask_id, info.vocab_size or config.vocab_size), with_kwargs=True)
         return model
+
+    def prepare_experts(self, model: nn.Module, steps: int | None) -> None:
+        """Count and balance the load of a mixture of experts whose routers train."""
+        from trainingkit.models.experts import prepare_experts
+
+        # A recorded rate shows that `pretrain` has made the model.
+        is_pretraining = self.from_scratch or self.without_weights().pretraining_lr() > 0
+        prepare_experts(model, balances=self.balance_experts, is_pretraining=is_pretraining, steps=steps)
 
     def parameter_count(self, info: DataInfo) -> int | None:
         """Count parameters on the meta device, without reading or downloading any weights."""
@@ -193,10 +196,12 @@ class HfSection(ModelSection):
     def _balance_warnings(self, info: DataInfo) -> tuple[str, ...]:
         import torch
 
+        from trainingkit.models.experts import balancing_warning
+
         if not (self.from_scratch and self.balance_experts and "expert" in str(config := self._build_config(info))):
             return ()
         with torch.device("meta"), self._translate_build_errors():
-            warning = balance_experts(_from_config(self._model_class(info, config), config))
+            warning = balancing_warning(_from_config(self._model_class(info, config), config))
         return (warning,) if warning else ()
 
     def without_weights(self) -> HfSection:

@@ -24,6 +24,7 @@ from trainingkit.core.errors import is_out_of_memory
 from trainingkit.core.logging import LOG
 from trainingkit.device import is_gpu
 from trainingkit.models.attention import PORTABLE_ATTENTION
+from trainingkit.models.experts.load import counts_load
 from trainingkit.models.masking import IGNORED
 from trainingkit.models.packing.attention import NotPackableError
 from trainingkit.models.packing.stack import Form, PaddingRemover, is_token_batch
@@ -120,9 +121,10 @@ def structure_obstacle(model: Any) -> str:
 
 
 def _is_candidate(form: Form, model: Any, trial: Mapping[str, Tensor]) -> bool:
-    """Return whether to test this packing mode. `Form.SHARED` needs a causal model without a router loss."""
+    """Return whether to test this packing mode. `Form.SHARED` omits tokens, which routers would have to count."""
     is_causal = model.can_generate() and not model.config.is_encoder_decoder and trial["labels"].dim() == 2
-    return form is not Form.SHARED or (is_causal and not getattr(model.config, "output_router_logits", False))
+    needs_all_tokens = counts_load(model) or getattr(model.config, "output_router_logits", False)
+    return form is not Form.SHARED or (is_causal and not needs_all_tokens)
 
 
 def _check_within_memory(

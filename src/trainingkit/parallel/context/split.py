@@ -25,6 +25,7 @@ from torch.nn.functional import nll_loss, pad
 from trainingkit.compat.transformers import attention_implementation
 from trainingkit.core.errors import StepError
 from trainingkit.device import host_values
+from trainingkit.models.experts.load import mark_real_tokens
 from trainingkit.models.forward_wrappers import Forward, Slot, unwrap_forward, wrap_forward
 from trainingkit.models.masking import IGNORED
 from trainingkit.models.packing.attention import NotPackableError, VarlenSupport, segments_of
@@ -155,11 +156,15 @@ def _run_stack(
         inputs["position_ids"] = default_positions(stack, inputs["input_ids"])
     length = slice_length(shape.numel(), ranks.size)
     own = torch.arange(ranks.index * length, (ranks.index + 1) * length, device=layout.device)
+    is_real = own < shape.numel()
     own.clamp_(max=shape.numel() - 1)
+    if packed is None and "attention_mask" in inputs:
+        is_real &= inputs["attention_mask"].flatten()[own] != 0
     for name, value in inputs.items():
         if isinstance(value, Tensor) and value.shape in (shape, (1, shape[1])):
             inputs[name] = value.expand(shape).flatten()[own][None]
     inputs["attention_mask"] = segments.as_mask()
+    mark_real_tokens(inputs["attention_mask"], is_real)
     if "use_cache" in names:
         inputs["use_cache"] = False
     # Each rank needs its own dropout masks. Outside the stack, the ranks must draw alike, as when they mask tokens.

@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from trainingkit.cluster.channel import printable
 from trainingkit.core.exchange_plan import Traffic
 from trainingkit.core.logging import Detail, divert_detail, print_detail, print_line, shows_details
-from trainingkit.core.records import HOSTS_EVENT, SPEED_EVENT, EvalRecord, EventRecord
+from trainingkit.core.records import EXPERTS_EVENT, HOSTS_EVENT, SPEED_EVENT, EvalRecord, EventRecord
 from trainingkit.core.summary import Speedup, find_missing, format_loss, format_rough_time
 from trainingkit.core.units import format_bytes, format_count, format_seconds
 from trainingkit.sync.contract import Sync
@@ -104,6 +104,7 @@ class LiveSummary:
         self._losses: list[float] = []
         self._validation_losses: list[float] = []
         self._member_changes: list[EventRecord] = []
+        self._expert_load = ""
         self._speedup: Speedup | None = None
         self._hosts: list[tuple[str, Sequence[int]]] = []
         self._shares: Sequence[float] = ()
@@ -114,11 +115,13 @@ class LiveSummary:
         losses[1:] = [loss]
 
     def add_event(self, event: EventRecord) -> None:
-        """Take the speed, the shares or a change of members from an event."""
+        """Take the speed, the shares, the experts' load or a change of members from an event."""
         if event.event == SPEED_EVENT:
             self._speedup = Speedup.find(event.text) or self._speedup
         elif event.event == HOSTS_EVENT:
             self._add_shares(event.detail)
+        elif event.event == EXPERTS_EVENT:
+            self._expert_load = f"experts' load {event.detail['least']:.2f} to {event.detail['most']:.2f} (even is 1)"
         elif event.event in ("leave", "join"):
             self._member_changes.append(event)
 
@@ -137,6 +140,8 @@ class LiveSummary:
         lines = []
         if self._validation_losses:
             lines.append(f"validation loss {' -> '.join(map(format_loss, self._validation_losses))}")
+        if self._expert_load:
+            lines.append(self._expert_load)
         machines = [self._describe_shares(), self._speedup.describe() if self._speedup else ""]
         parts = [host.describe().removesuffix(".") for host in find_missing(self._member_changes)[-NAMED_HOSTS:]]
         if any(machines):

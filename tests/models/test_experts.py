@@ -1,0 +1,171 @@
+"""Balancing a mixture of experts. The oracles read the routers' outputs of one unpadded sample at a time."""
+
+from __future__ import annotations
+
+import copy
+import pickle
+from typing import Any
+
+import pytest
+import torch
+
+from support.families import VOCAB_SIZE, tiny_model
+from trainingkit.models.experts import balancing_warning, prepare_experts
+from trainingkit.models.experts.balancing_loss import PRETRAINING_WEIGHT
+from trainingkit.models.experts.layers import find_expert_layers
+from trainingkit.models.experts.load import MAX_BIAS_RATE, PUBLISHED_BIAS_RATE, expert_loads
+from trainingkit.models.packing import Form, remove_padding
+from trainingkit.parallel.activation_checkpointing import checkpoint_blocks
+from trainingkit.trainer.loss import loss_weight
+from trainingkit.trainer.tuning.compiled_forward import compile_blocks
+
+LENGTHS = (12, 5, 9, 3)
+EXPERTS, TOP_K = 4, 2
+
+
+def padded_batch() -> dict[str, torch.Tensor]:
+    tokens = torch.randint(3, VOCAB_SIZE, (len(LENGTHS), max(LENGTHS)), generator=torch.Generator().manual_seed(0))
+    is_real = torch.arange(max(LENGTHS)) < torch.tensor(LENGTHS)[:, None]
+    return {"input_ids": tokens, "attention_mask": is_real.long(), "labels": tokens.masked_fill(~is_real, -100)}
+
+
+def samples() -> list[torch.Tensor]:
+    return [row[None, :length] for row, length in zip(padded_batch()["input_ids"], LENGTHS, strict=True)]
+
+
+def prepared(family: str, *, is_pretraining: bool = True, **settings: Any) -> Any:
+    model = tiny_model(family, use_cache=False, **settings).train()
+    prepare_experts(model, balances=True, is_pretraining=is_pretraining)
+    return model
+
+
+def count_plainly(model: Any) -> torch.Tensor:
+    """Return the tokens of each layer's experts [layers, experts]."""
+    routers = [layer.router for layer in find_expert_layers(model)]
+    counts = torch.zeros(len(routers), EXPERTS)
+    for router, row in zip(routers, counts, strict=True):
+
+        def add(_router: Any, _args: Any, output: Any, row: torch.Tensor = row) -> None:
+            row += output[2].flatten().bincount(minlength=EXPERTS)
+
+        router.register_forward_hook(add)
+    for sample in samples():
+        model(sample)
+    return counts
+
+
+def count_step(model: Any) -> torch.Tensor:
+    loads = expert_loads(model)
+    for load in loads:
+        load.begin()
+    model(**padded_batch()).loss.backward()
+    return torch.stack([load.end() for load in loads]).float()
+
+
+@pytest.mark.parametrize(
+    "form", ["padded", "checkpointed", "packed", "sorted", "pickled", pytest.param("compiled", marks=pytest.mark.long)]
+)
+@pytest.mark.filterwarnings("ignore:The .grad attribute")  # Dynamo hides this warning unless it is an error.
+def test_each_real_token_is_counted_once(form: str) -> None:
+    model = prepared("deepseek_v3", first_k_dense_replace=0)
+    if form in ("packed", "sorted"):
+        result = remove_padding(model, padded_batch(), sort_only=form == "sorted")
+        assert result.form is (Form.SORTED if form == "sorted" else Form.PACKED)
+    if form in ("checkpointed", "compiled"):
+        checkpoint_blocks(model, model.model.layers, "full")
+    compiled = compile_blocks(model.model.layers, backend="aot_eager") if form == "compiled" else []
+    if form == "pickled":
+        model = pickle.loads(pickle.dumps(model))
+    expected = count_plainly(tiny_model("deepseek_v3", first_k_dense_replace=0))
+    assert expected.sum() == 2 * TOP_K * sum(LENGTHS)
+    for _ in range(2):
+        model(**padded_batch())  # A pass outside a step, such as an evaluation, is not counted.
+        torch.testing.assert_close(count_step(model), expected)
+    assert all(block.code.is_whole and not block.code.failure for block in compiled)
+
+
+@pytest.mark.parametrize("family", ["deepseek_v3", "glm4_moe"])
+@pytest.mark.parametrize(("is_pretraining", "rate"), [(True, MAX_BIAS_RATE), (False, PUBLISHED_BIAS_RATE)])
+def test_the_bias_moves_against_the_excess(family: str, is_pretraining: bool, rate: float) -> None:
+    model = prepared(family, is_pretraining=is_pretraining)
+    assert not getattr(model.config, "output_router_logits", False)
+    (load,) = expert_loads(model)
+    load.apply(torch.zeros(EXPERTS, dtype=torch.float64))
+    load.apply(torch.tensor([0, 5, 10, 25], dtype=torch.float64))
+    # An equal share is 10. The excess of the last expert is limited to one share.
+    shortfall = torch.tensor([1, 0.5, 0, -1])
+    bias = model.model.layers[1].mlp.gate.e_score_correction_bias
+    torch.testing.assert_close(bias, rate * (shortfall - shortfall.mean()))
+    assert load.take_tokens() == [0, 5, 10, 25] and load.take_tokens() == [0] * EXPERTS
+
+
+def plain_loss(model: Any, coefficient: float, weight: float) -> torch.Tensor:
+    """Return the mean over all targets of the cross-entropy and of their sample's balancing loss."""
+    total = torch.zeros(())
+    for sample in samples():
+        output = model(sample, output_router_logits=True)
+        loss = torch.nn.functional.cross_entropy(output.logits[0, :-1], sample[0, 1:]) + coefficient * TOP_K
+        for logits in output.router_logits:
+            fractions = logits.topk(TOP_K).indices.flatten().bincount(minlength=EXPERTS) / (TOP_K * len(logits))
+            loss = loss + weight * (EXPERTS * fractions @ logits.softmax(1).mean(0) - 1)
+        total = total + loss * (sample.numel() - 1)
+    return total / (sum(LENGTHS) - len(LENGTHS))
+
+
+@pytest.mark.parametrize(
+    ("family", "coefficient", "is_pretraining", "weight"),
+    [
+        ("qwen3_moe", 0.001, True, PRETRAINING_WEIGHT),
+        ("qwen3_moe", 0.001, False, 0.001),
+        ("mixtral", 0.5, True, 0.5),
+        ("gpt_oss", 0.5, False, 0.5),
+    ],
+)
+@pytest.mark.long_variants
+def test_the_loss_balances_each_layer_and_sample(
+    family: str, coefficient: float, is_pretraining: bool, weight: float
+) -> None:
+    plain = tiny_model(family, router_aux_loss_coef=coefficient).train()
+    model = prepared(family, is_pretraining=is_pretraining, router_aux_loss_coef=coefficient)
+    expected = plain_loss(plain, coefficient, weight)
+    expected.backward()
+    loss = model(**padded_batch()).loss
+    assert loss_weight(loss, {}) == sum(LENGTHS) - len(LENGTHS)
+    loss.backward()
+    torch.testing.assert_close(loss, expected)
+    torch.testing.assert_close([p.grad for p in model.parameters()], [p.grad for p in plain.parameters()])
+    torch.testing.assert_close(model.eval()(**padded_batch()).loss, plain.eval()(**padded_batch()).loss)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "family", ["qwen2_moe", "olmoe", "granitemoe", "deepseek_v2", "llama4_text", "minimax_m2", "hunyuan_v1_moe"]
+)
+def test_other_families_are_balanced_by_a_bias_or_a_loss(family: str) -> None:
+    plain = tiny_model(family).train()
+    model = copy.deepcopy(plain)
+    prepare_experts(model, balances=True, is_pretraining=True)
+    assert balancing_warning(plain) is None
+    has_loss = model(**padded_batch()).loss != plain(**padded_batch()).loss
+    assert has_loss != any(load.buffers() for load in expert_loads(model))
+    if family != "llama4_text":  # Its experts are not called with the router's choices.
+        assert (count_step(model).sum(1) % sum(LENGTHS) == 0).all()
+
+
+@pytest.mark.parametrize("family", ["qwen3_moe", "deepseek_v3"])
+def test_frozen_routers_are_left_alone(family: str) -> None:
+    model = tiny_model(family).train()
+    expected = model(**padded_batch()).loss
+    for layer in find_expert_layers(model):
+        layer.router.requires_grad_(False)
+    prepare_experts(model, balances=True, is_pretraining=True)
+    assert not expert_loads(model) and model(**padded_batch()).loss == expected
+
+
+@pytest.mark.skipif(not hasattr(torch.nn.functional, "grouped_mm"), reason="PyTorch has no grouped matmul")
+def test_experts_train_with_grouped_matmuls() -> None:
+    model = prepared("qwen3_moe")
+    with torch.profiler.profile() as profile:
+        model(**padded_batch()).loss.backward()
+    calls = {event.key: event.count for event in profile.key_averages()}
+    assert calls["aten::_grouped_mm"] == 2 * 2 * 3  # Two layers have two weights, with three matmuls each.
