@@ -144,11 +144,7 @@ class StepStatistics:
         if not is_committed:
             self.discard()
         with torch.no_grad():
-            if self._group is None:
-                self._apply_in_flight(keep=0)
-                for statistic, sums in self._own.items():
-                    statistic.apply(sums)
-            elif lag is None:
+            if lag is None or self._group is None:
                 self._end_synchronous_step()
             else:
                 self._end_local_step(lag)
@@ -194,8 +190,11 @@ class StepStatistics:
 
     def _end_synchronous_step(self) -> None:
         self._apply_in_flight(keep=0)
-        self._moving.values = None  # This step began by merging them.
-        if self._summed is not None:
+        self._moving.values = None  # The buffers have included them since before this step.
+        if self._group is None:
+            for statistic, sums in self._own.items():
+                statistic.apply(sums)
+        elif self._summed is not None:
             _apply(self._all, self._summed)
 
     def _end_local_step(self, lag: int) -> None:
