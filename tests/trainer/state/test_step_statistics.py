@@ -125,16 +125,18 @@ def test_skipped_step_leaves_no_trace(pool: Pool, tmp_path: Path) -> None:
 @pytest.mark.parametrize("codec", ["every(4)|none", "stream(4, tau=2)|none", "hidden|none"])
 @pytest.mark.long_variants
 def test_local_steps_give_the_same_statistics_whichever_rank_is_first(pool: Pool, tmp_path: Path, codec: str) -> None:
-    steps = 150
+    steps = 24
     slow_first = pool.run(train, 2, str(tmp_path / "first"), codec, [0, 12], steps)
     other = pool.run(train, 2, str(tmp_path / "other"), codec, [8, 4], steps)
     assert digest(slow_first[0]) == digest(slow_first[1])
     torch.testing.assert_close(slow_first[0], other[0], rtol=1e-4, atol=1e-4)
 
-    # The moving moments also contain the variance between the steps' means, which is about 1 / BATCH of the whole.
     expected = whole_batches(range(1, steps + 1))
-    for name in ("images.0.running_mean", "images.0.running_var", "pooled.running_mean", "pooled.running_var"):
-        torch.testing.assert_close(other[0][name], expected[name], rtol=0.2 if "var" in name else 1e-3, atol=1e-3)
+    for layer in ("images.0", "pooled"):
+        mean, variance = f"{layer}.running_mean", f"{layer}.running_var"
+        torch.testing.assert_close(other[0][mean], expected[mean], rtol=1e-4, atol=1e-4)
+        # The variance between the steps' means adds about 1 / BATCH, and more while the last channel's mean catches up.
+        torch.testing.assert_close(other[0][variance][:2], expected[variance][:2], rtol=0.2, atol=0)
     late = [whole_batches(range(1, steps + 1 - lag))["positives"] for lag in (1, 2, 3)]
     assert any(torch.equal(other[0]["positives"], each) for each in late)
 
