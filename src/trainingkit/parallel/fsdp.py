@@ -79,9 +79,10 @@ def apply_fsdp(chunk: Chunk, experts: Iterable[str], mesh: Mesh, precision: Shar
     if ends is not None:
         embedding, head = ends
         embedding.register_forward_hook(_copy_output)
-        # The embedding keeps its dtype, which becomes that of the residual stream. Its backward needs no weight.
-        _shard_and_load(embedding, mesh.axis("shard")).set_unshard_in_backward(False)
-        _shard_and_load(head, mesh.axis("shard"), mp_policy=_mp_policy(precision.blocks), reshard_after_forward=False)
+        policy = _mp_policy(precision.blocks)  # The embedding's dtype becomes that of the residual stream.
+        sharded_embedding = _shard_and_load(embedding, mesh.axis("shard"), mp_policy=policy)
+        sharded_embedding.set_unshard_in_backward(False)  # Its backward needs no weight.
+        _shard_and_load(head, mesh.axis("shard"), mp_policy=policy, reshard_after_forward=False)
     root = _shard_and_load(
         chunk.root, mesh.axis("shard"), mp_policy=_mp_policy(precision.rest), ignored_params=replicated
     )

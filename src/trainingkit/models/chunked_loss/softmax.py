@@ -57,7 +57,9 @@ def softmax_gradient(
         logits.mul_(factors.masked_fill_(is_ignored, 0))
     target_logits -= top
     at_target = (target_logits.exp() / sums - 1).to(logits.dtype)
-    logits.scatter_(1, column, torch.where(inside, at_target, logits.gather(1, column)))
+    # On a CPU, `scatter_` would copy all of bf16 logits to fp32 and back.
+    rows = torch.arange(len(logits), device=logits.device)[:, None]
+    logits[rows, column] = torch.where(inside, at_target, logits[rows, column])
     return (target_logits - sums.log()).squeeze(1), ((target_logits == 0) & ~is_ignored).sum()
 
 

@@ -1,14 +1,14 @@
 """Attention within the samples of a packed row on a CPU, as one operator that a compiled graph can hold.
 
-It takes what the GPU's variable-length kernel does, and calls PyTorch's fused CPU kernel on each sample. The sample
-boundaries are the values of a tensor, so other boundaries need no other graph.
+It takes what the GPU's variable-length kernel does, and calls PyTorch's fused CPU kernel once for consecutive
+samples of equal length. The boundaries are the values of a tensor, so other boundaries need no other graph.
 """
 
 from __future__ import annotations
 
 from collections.abc import Iterator
-from itertools import pairwise
-from typing import Any
+from itertools import groupby
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor
@@ -22,11 +22,11 @@ def cpu_varlen(
 ) -> tuple[Tensor, Tensor]:
     """Return the output for inputs [tokens, heads, dim], and the log-sum-exp [tokens, heads] that backward needs."""
     output, logsumexp = _empty_results(query)
-    for queries, keys in _samples(query_offsets, key_offsets):
-        inputs = _as_batch(query[queries]), _as_batch(key[keys]), _as_batch(value[keys])
+    for queries, keys in _equal_samples(query_offsets, key_offsets):
+        inputs = queries.view(query), keys.view(key), keys.view(value)
         results = CPU_ATTENTION(*inputs, 0.0, causal, scale=scale)
         for target, result in zip((output, logsumexp), results, strict=True):
-            _as_batch(target[queries]).copy_(result)
+            queries.view(target).copy_(result)
     return output, logsumexp
 
 
@@ -34,22 +34,36 @@ def cpu_varlen(
 def _cpu_varlen_backward(gradient: Tensor, saved: list[Tensor], causal: bool, scale: float) -> list[Tensor]:
     query, key, value, query_offsets, key_offsets, output, logsumexp = saved
     gradients = _empty_gradients(gradient, saved)
-    for queries, keys in _samples(query_offsets, key_offsets):
-        inputs = gradient[queries], query[queries], key[keys], value[keys], output[queries], logsumexp[queries]
-        results = CPU_ATTENTION_BACKWARD(*map(_as_batch, inputs), 0.0, causal, scale=scale)
-        for target, tokens, result in zip(gradients, (queries, keys, keys), results, strict=True):
-            _as_batch(target[tokens]).copy_(result)
+    for queries, keys in _equal_samples(query_offsets, key_offsets):
+        inputs = queries.view(query), keys.view(key), keys.view(value)
+        outputs = queries.view(output), queries.view(logsumexp)
+        results = CPU_ATTENTION_BACKWARD(queries.view(gradient), *inputs, *outputs, 0.0, causal, scale=scale)
+        for target, samples, result in zip(gradients, (queries, keys, keys), results, strict=True):
+            samples.view(target).copy_(result)
     return gradients
 
 
-def _samples(query_offsets: Tensor, key_offsets: Tensor) -> Iterator[tuple[slice, slice]]:
-    for queries, keys in zip(pairwise(query_offsets.tolist()), pairwise(key_offsets.tolist()), strict=True):
-        yield slice(*queries), slice(*keys)
+class _Samples(NamedTuple):
+    """Consecutive samples of equal length, which begin at the token `start`."""
+
+    start: int
+    number: int
+    length: int
+
+    def view(self, row: Tensor) -> Tensor:
+        """Return a view [number, heads, length, ...] of these samples in a row [tokens, heads, ...]."""
+        tokens = row.narrow(0, self.start, self.number * self.length)
+        return tokens.unflatten(0, (self.number, self.length)).transpose(1, 2)
 
 
-def _as_batch(sample: Tensor) -> Tensor:
-    """Return a view [1, heads, tokens, ...] of a sample [tokens, heads, ...]."""
-    return sample.transpose(0, 1)[None]
+def _equal_samples(query_offsets: Tensor, key_offsets: Tensor) -> Iterator[tuple[_Samples, _Samples]]:
+    """Yield the queries and the keys of each run of samples that have the same lengths."""
+    lengths = zip(query_offsets.diff().tolist(), key_offsets.diff().tolist(), strict=True)
+    first = 0
+    for (queries, keys), run in groupby(lengths):
+        number = len(list(run))
+        yield _Samples(int(query_offsets[first]), number, queries), _Samples(int(key_offsets[first]), number, keys)
+        first += number
 
 
 def _empty_results(query: Tensor, *_others: Any) -> tuple[Tensor, Tensor]:

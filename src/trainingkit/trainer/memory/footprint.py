@@ -234,7 +234,7 @@ class _FootprintCounter:
         block, block_gradients, block_input = max((unit(each, precision.blocks) for each in blocks), default=(0, 0, 0))
         ends = separate_ends(model, precision) if self._share.degrees.pipeline == 1 else None
         in_embedding, in_head = (set(each.parameters()) for each in ends) if ends else (set(), set())
-        embedding, embedding_gradients, embedding_input = unit(in_embedding, None)
+        embedding, embedding_gradients, embedding_input = unit(in_embedding, precision.blocks)
         head, head_gradients, head_input = unit(in_head, precision.blocks)
         root, root_gradients, root_input = unit(set(sizes).difference(*blocks, in_embedding, in_head), precision.rest)
         copies = 1 if self._on_gpu else 2  # Gloo copies a collective's buffer
