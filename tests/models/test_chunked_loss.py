@@ -15,8 +15,8 @@ from support.tensor_meter import TensorMeter, allocator_peak
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.device import keep_host_values
 from trainingkit.kernels import layers as kernels
-from trainingkit.models import chunked_loss
-from trainingkit.models.chunked_loss import LazyLogits, chunk_loss, chunked_heads
+from trainingkit.models.chunked_loss import LazyLogits, chunk_loss, chunked_heads, one_pass, sliced
+from trainingkit.models.chunked_loss.softmax import softmax_gradient
 from trainingkit.models.lora import LoraSection, add_adapters
 from trainingkit.models.token_rows import add_token_rows, avoid_merged_weights
 from trainingkit.precision.compute import ComputePrecision
@@ -39,8 +39,9 @@ FAMILIES: dict[str, dict[str, Any]] = {
 @pytest.fixture(autouse=True)
 def narrow_slices(monkeypatch: pytest.MonkeyPatch) -> None:
     """Minimize the chunk size, so that even a tiny model's loss takes several chunks."""
-    monkeypatch.setattr(chunked_loss, "CPU_CHUNK", 1)
-    monkeypatch.setattr(chunked_loss, "GPU_CHUNK", 1)
+    for module in (one_pass, sliced):
+        monkeypatch.setattr(module, "CPU_CHUNK", 1)
+        monkeypatch.setattr(module, "GPU_CHUNK", 1)
 
 
 def build_model(family: str = "LlamaForCausalLM", vocabulary: int = VOCABULARY) -> Any:
@@ -248,3 +249,12 @@ def test_fused_loss_in_bf16_matches_transformers_with_numba(family: str, monkeyp
 @pytest.mark.parametrize("family", ["LlamaForCausalLM", "Gemma2ForCausalLM", "BertForMaskedLM"])
 def test_a_gpu_masks_a_few_ignored_targets_instead_of_dropping_them(family: str, compute: str) -> None:
     compare_fused(family, compute, "cuda")
+
+
+def test_the_cpu_softmax_does_not_copy_bf16_logits() -> None:
+    logits = torch.randn(64, 4096).bfloat16()
+    target = torch.randint(4096, (64, 1))
+    expected = logits.float().softmax(1) - nn.functional.one_hot(target.squeeze(1), 4096)
+    peak = allocator_peak(lambda: softmax_gradient(logits, target, None, uses_numba=True, compiler=None))
+    assert peak < logits.nbytes / 10
+    torch.testing.assert_close(logits.float(), expected, atol=1e-6, rtol=1e-2)

@@ -20,12 +20,15 @@ from trainingkit.parallel.activation_checkpointing import checkpoint_blocks
 from trainingkit.trainer.tuning.compiled_forward import compile_blocks
 
 END = 2
+QUERY_LENGTHS = [5, 1, 9, 9, 9, 5]
 
 
-@pytest.mark.parametrize(("key_lengths", "causal"), [([5, 1, 9], True), ([5, 1, 9], False), ([2, 7, 3], False)])
+@pytest.mark.parametrize(
+    ("key_lengths", "causal"), [(QUERY_LENGTHS, True), (QUERY_LENGTHS, False), ([2, 7, 3, 3, 4, 4], False)]
+)
 def test_the_cpu_kernel_matches_separate_samples(key_lengths: list[int], causal: bool) -> None:
     torch.manual_seed(0)
-    lengths = [[5, 1, 9], key_lengths, key_lengths]
+    lengths = [QUERY_LENGTHS, key_lengths, key_lengths]
     inputs = [torch.randn(sum(each), 2, 8, dtype=torch.float64, requires_grad=True) for each in lengths]
     offsets = [torch.tensor(np.cumsum([0, *each])) for each in lengths[:2]]
     samples = zip(*(x.transpose(0, 1).split(each, 1) for x, each in zip(inputs, lengths, strict=True)), strict=True)

@@ -20,7 +20,9 @@ from trainingkit.cluster.peak_memory import process_bytes
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.device import is_gpu, reserved_bytes, unreserved_bytes
 from trainingkit.kernels.reference.adamw import encoded_bytes
-from trainingkit.models.chunked_loss import CPU_CHUNK, GPU_CHUNK, LARGE_VOCABULARY, MAX_CPU_ROWS, MAX_GPU_ROWS
+from trainingkit.models.chunked_loss import LARGE_VOCABULARY
+from trainingkit.models.chunked_loss.one_pass import MAX_CPU_ROWS, MAX_GPU_ROWS
+from trainingkit.models.chunked_loss.projection import CPU_CHUNK, GPU_CHUNK
 from trainingkit.models.parameters import embeddings, head, parameter_ids
 from trainingkit.models.quantization import BLOCK_SIZE, UNUSED_MODULES, QuantizedLinear, quantizable_layers
 from trainingkit.models.streaming import CACHE_BYTES, weight_stream

@@ -101,13 +101,13 @@ def check_summary(folder, recipe, *settings, device="cpu"):
     executed = {
         "Packing": calls["PaddingRemover._run_packed"],
         "Flash attention on packed rows": calls["_varlen"],
-        "Chunked loss": calls["_OnePassLogProbabilities.forward"] + calls["_TargetLogProbabilities.forward"],
+        "Chunked loss": calls["OnePassLogProbabilities.forward"] + calls["SlicedLogProbabilities.forward"],
         "int8 matmuls": calls["Int8Copy.multiply"],
         "torch.compile": calls["CompiledForward._run_compiled"],
     }
     for name, count in executed.items():
         assert uses.get(name, "off, because").startswith("on" if count else "off, because"), (name, uses)
-    assert ("its gradient" in uses["Chunked loss"]) == bool(calls["_OnePassLogProbabilities.forward"])
+    assert ("its gradient" in uses["Chunked loss"]) == bool(calls["OnePassLogProbabilities.forward"])
     assert ("Samples are sorted" in uses["Packing"]) == bool(calls["PaddingRemover._run_sorted"])
     assert not calls["Tally.hit"], "later steps do not count"
     return uses
