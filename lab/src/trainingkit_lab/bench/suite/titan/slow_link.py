@@ -62,6 +62,8 @@ RATES = (
     Rates(0.0035, muon_lr=0.01),
     Rates(0.007, muon_lr=0.02),
     Rates(0.0015),
+    Rates(0.007, muon_lr=0.04),
+    Rates(0.014, muon_lr=0.02),
 )
 """The candidates, each of which trains for the whole length."""
 
