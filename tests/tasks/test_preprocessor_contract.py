@@ -15,6 +15,7 @@ from typing import Any, NamedTuple
 import numpy as np
 import pytest
 from PIL import Image
+from transformers.image_utils import load_image
 
 from support import pretrained
 from support.streamed_corpora import as_jsonl, documents, use_small_shards
@@ -191,6 +192,38 @@ def check_images(corpus: Corpus, processor: Any) -> None:
         assert errors.max(axis=(1, 2, 3)).min() < 1e-4
 
 
+def one_channel(model: str) -> list[str]:
+    return [*pictures("L", (20, 30), (24, 24))(model), "data.channels=1", "data.mean=[0.3]"]
+
+
+def check_one_channel(corpus: Corpus, processor: Any) -> None:
+    check_images(corpus, lambda picture: processor(picture.convert("L")))
+
+
+def plain_pictures(model: str) -> list[str]:
+    return [*pictures("RGB", (20, 30))(model), "data.preprocessing=plain"]
+
+
+def phone_photos(_model: str) -> list[str]:
+    generator = np.random.default_rng(0)
+    for number in range(4):
+        Path(f"pictures/class{number % 2}").mkdir(parents=True, exist_ok=True)
+        coarse = Image.fromarray(generator.integers(0, 256, (24, 32, 3), np.uint8))
+        exif = Image.Exif()
+        exif[0x0112] = 6
+        coarse.resize((2005, 1499)).save(f"pictures/class{number % 2}/{number}.jpg", quality=90, exif=exif)
+    return ["data.path=pictures"]
+
+
+def check_reduced_photos(corpus: Corpus, processor: Any) -> None:
+    """A JPEG that is decoded at a reduced size is on average within one of 255 levels of the processed file."""
+    pictures = map(load_image, map(str, Path("pictures").rglob("*.jpg")))
+    expected = np.stack([processor(picture)["pixel_values"][0] for picture in pictures])
+    for sample in samples(corpus):
+        levels = np.abs(expected - sample["pixel_values"]) * 255 * max(processor.image_std)
+        assert 0 < levels.mean(axis=(1, 2, 3)).min() < 1
+
+
 class Case(NamedTuple):
     task: str
     recipe: str
@@ -224,6 +257,10 @@ CASES = {
     "pretrain-photos": Case(
         "image_classification", "pretrain", None, pictures("RGB", (40, 64), (90, 48)), check_images
     ),
+    "pretrain-one-channel": Case("image_classification", "pretrain", None, one_channel, check_one_channel),
+    "pretrain-phone": Case("image_classification", "pretrain", None, phone_photos, check_reduced_photos),
+    "finetune-phone": Case("image_classification", "finetune", "vit", phone_photos, check_reduced_photos),
+    "finetune-plain": Case("image_classification", "finetune", "vit", plain_pictures, check_images),
     "pretrain-vit": Case("image_classification", "pretrain", "vit", pictures("RGB", (20, 30)), check_images),
 }
 

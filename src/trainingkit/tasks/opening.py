@@ -61,7 +61,9 @@ def open_corpus(section: DataSection, model_section: ModelSection, *, fixed_leng
     if not isinstance(section, CorpusData):  # A corpus is streamed if it is large.
         section = section.fetched()
     if section.preprocessing == "plain" or (isinstance(section, TextData) and section.raw):
-        return _open_without_preprocessor(section)
+        corpus = _open_without_preprocessor(section)
+        has_config = corpus.info.task == "images" and model_section.pretrained_folder() is not None
+        return with_plain_processor(corpus) if has_config else corpus
     model = _find_pretrained(section, model_section)
     if isinstance(section, CorpusData):
         return _open_pretraining_corpus(section, model, pretrained=model_section.is_pretrained())
@@ -83,9 +85,7 @@ def _open_for_model(section: DataSection, model: Pretrained, *, from_scratch: bo
         corpus = _prepare_task_corpus(_task_input(section, model, fixed_length))
         advised = [key for key in COLUMN_SETTINGS[1:] if any(f"data.{key} =" in each for each in corpus.info.warnings)]
         return corpus.with_warnings(*(f"data.{key} also needs data.kind = 'auto'." for key in advised))
-    corpus = _open_without_preprocessor(section)
-    if isinstance(section, ImagesData) and from_scratch and not model.has_preprocessor:
-        corpus = with_plain_processor(corpus, section)
+    corpus = with_plain_processor(_open_without_preprocessor(section))
     return _check_plain_text(corpus, model, from_scratch=from_scratch)
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib.util
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from typing import Any, cast
@@ -10,10 +11,10 @@ import numpy as np
 
 from trainingkit.data.contract import Corpus, Sample
 from trainingkit.data.images.folders import LABEL_ADVICE
+from trainingkit.data.images.idx import ImageArray
 from trainingkit.data.images.pixels import WHOLE, View, import_pillow
 from trainingkit.data.images.settings import AugmentationSettings
-from trainingkit.data.images.source import Images
-from trainingkit.data.sources.images import ImagesData
+from trainingkit.data.images.source import EncodedImages, Images
 from trainingkit.tasks.overview import class_lines, name_list, overview_line
 from trainingkit.tasks.pretrained import json_digest
 from trainingkit.tasks.registry import TASKS, Task, TaskInput
@@ -113,19 +114,23 @@ class ProcessedImages(Images):
         return {"pixel_values": np.asarray(processed, np.float32), "labels": np.array(self.labels[label], np.int64)}
 
 
-def with_plain_processor(corpus: Corpus, settings: ImagesData) -> Corpus:
-    """Attach an image processor that prepares images as `settings` do, so that an export of a new model has one."""
+def with_plain_processor(corpus: Corpus) -> Corpus:
+    """Attach an image processor that prepares images as a plain source does, so that the export has the right one."""
+    images = corpus.validation
+    # IDX files can be trained on without pillow, but transformers has no processor without it.
+    if not isinstance(images, EncodedImages | ImageArray) or importlib.util.find_spec("PIL") is None:
+        return corpus
     import transformers
 
-    if settings.channels != 3 or settings.image_size is None:
-        return corpus
+    assert corpus.info.image_shape is not None
+    channels, height, width = corpus.info.image_shape
     # transformers 5 names the processors that need no torchvision differently.
     processor_class = getattr(transformers, "ViTImageProcessorPil", None) or transformers.ViTImageProcessor
     processor = processor_class(
-        size={"height": settings.image_size, "width": settings.image_size},
+        size={"height": height, "width": width},
         resample=import_pillow().Resampling.BICUBIC,
-        image_mean=np.broadcast_to(settings.mean, 3).tolist(),
-        image_std=np.broadcast_to(settings.std, 3).tolist(),
+        image_mean=np.broadcast_to(images.normalizer.mean, channels).tolist(),
+        image_std=np.broadcast_to(images.normalizer.std, channels).tolist(),
     )
     return replace(corpus, preprocessor=processor)
 

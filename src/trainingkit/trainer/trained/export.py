@@ -459,7 +459,8 @@ def _save_other_files(
         source = _tokenizer_folder(trained, base)
         return files.save_tokenizer(preprocessor, source, folder, has_config=complete and source == base)
     if preprocessor is not None:
-        files.save_image_processor(preprocessor, base, folder, has_config=complete)
+        # Without a task, training did not use the base's processor, so none of its settings may remain.
+        files.save_image_processor(preprocessor, base if trained.info.objective else None, folder, has_config=complete)
     elif base is not None and trained.info.bytes_per_token == 1.0:
         notify("Note: This run was trained on raw bytes, so the export has no tokenizer.")
     elif base is not None and hub.matching_files(base, hub.PREPROCESSING_FILES):
