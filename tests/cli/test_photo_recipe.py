@@ -11,7 +11,10 @@ import transformers
 from PIL import Image
 from torch.nn.functional import cross_entropy
 
+from ranks.cli import run_cli
+from ranks.faults import Fault
 from support.pretrained import tiny_image_model
+from support.small_runs import events
 from trainingkit.config.recipe import load_recipe
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.loader import Loader
@@ -19,7 +22,7 @@ from trainingkit.models.deferred import materialize
 from trainingkit.trainer.callbacks.base import Callback
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.prepare_model import build_initial_model
-from trainingkit.trainer.trained.load import load_trained
+from trainingkit.trainer.trained.load import evaluate_run, load_trained
 from trainingkit.trainer.trainer import Trainer
 
 STEPS, BATCH, LR = 30, 8, 0.05
@@ -110,8 +113,10 @@ def test_a_run_ends_with_the_average_of_a_plain_loop_and_reports_top_5(capsys):
 
 @pytest.mark.long
 @pytest.mark.parametrize("axis", ["shard", "pipeline", "replicate"])
-def test_each_layout_ends_with_the_same_average(command, axis):
-    ended = command("train", "job.toml", "--workers", "2", "--set", f"parallel.{axis}=2", "--set", "run.folder=run")
+def test_each_layout_ends_with_the_same_average(tmp_path, axis):
+    ended = run_cli(
+        ["train", "job.toml", "--workers=2", f"--set=parallel.{axis}=2", "--set=run.folder=run"], cwd=tmp_path
+    )
     assert ended.code == 0, ended.stderr
     assert_matches(plain_training()[0])
 
@@ -142,3 +147,38 @@ def test_photos_with_torchvision_fine_tune_a_model_that_exports_as_a_plain_class
     assert load_trained(Path("run")).recipe.averages_weights
     assert command("export", "run", "model", "--merge").code == 0
     assert transformers.AutoConfig.from_pretrained("model").problem_type != "multi_label_classification"
+
+
+def assert_is_trained():
+    expected, corpus = plain_training()
+    (batch,) = eval_batches(corpus.validation, 100)
+    assert load_trained(Path("run")).model(**batch).loss.item() < 1.2 * expected(**batch).loss.item()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("codec", ["every(3)|all|int8", "all|int8"])
+def test_the_average_outlasts_a_kill_and_a_replay_of_the_journal(tmp_path, codec):
+    settings = (f"sync.codec={codec}", "journal.steps=squeezed", "run.folder=run", "run.restarts=0")
+    words = ["train", "job.toml", "--workers", "2", *(f"--set={each}" for each in settings)]
+    assert run_cli(words, cwd=tmp_path, faults=[Fault(rank, STEPS - 2, "kill") for rank in (0, 1)]).code != 0
+    ended = run_cli(["resume", "run"], cwd=tmp_path)
+    assert ended.code == 0, ended.stderr
+    assert "replay" in [event for _, event, _ in events(Path("run"))]
+    assert_is_trained()
+
+
+@pytest.mark.long
+def test_hidden_steps_end_with_a_trained_average(tmp_path):
+    words = ["train", "job.toml", "--workers", "2", "--set=sync.codec=hidden|all|int8", "--set=run.folder=run"]
+    ended = run_cli(words, cwd=tmp_path)
+    assert ended.code == 0, ended.stderr
+    assert_is_trained()
+
+
+@pytest.mark.long
+def test_pretraining_a_resnet_with_torchvision_on_photos(command):
+    pytest.importorskip("torchvision")
+    words = ("--data", "pictures", "--no-tune", "--set", "data.augment=photos", "--set", "run.steps=60")
+    ended = command("train", "pretrain", *words, "--set", "data.validation_share=0.3", "--set", "run.folder=run")
+    assert ended.code == 0 and "averaged weights" in ended.stdout, ended.stdout + ended.stderr
+    assert evaluate_run(Path("run"))["metrics"]["accuracy"] > 0.5

@@ -51,7 +51,6 @@ class WeightAveraging(Callback):
         total = self._rate.total
         last = total - min(BATCH_NORM_STEPS, int(MAX_BATCH_NORM_SHARE * total)) if self._has_statistics else total
         step = max(self._steps, self._rate.updates) + 1
-        if step <= last:
-            update_average(optimizer, self._rate.updates + 1)
+        update_average(optimizer, self._rate.updates + 1, may_start=step <= last)
         if step >= last:
             adopt_average(optimizer)
