@@ -70,7 +70,10 @@ def find_labels(
         return Labels({name: Label(label, None) for name in wanted if (label := _class_in_name(name))})
     index = _index_by_name(images)
     labels = Labels()
+    splits = {images[name] for name in wanted}
     for file in _candidates(files, index, table):
+        if None not in splits and _split_of(file) not in {None, *splits}:
+            continue  # ImageNet's tables of training images have over a million rows.
         try:
             rows = _read_table(file)
         except TableError:
@@ -88,6 +91,10 @@ def split_kind(name: str) -> str | None:
     if is_held_out_split(name):
         return "validation"
     return "train" if is_split_name(name) else None
+
+
+def _split_of(table: DataFile) -> str | None:
+    return split_kind(table.path.name.partition(".")[0])
 
 
 def _class_in_name(name: str) -> str:
@@ -136,7 +143,7 @@ class _Table:
     index: Mapping[str, list[str]]
 
     def __post_init__(self) -> None:
-        self.split = split_kind(self.file.path.name.partition(".")[0])
+        self.split = _split_of(self.file)
         self.columns = list(dict.fromkeys(name for row in self.rows for name in row))
 
     def matches(self, cell: Any) -> list[str]:
