@@ -158,7 +158,7 @@ def assert_is_trained():
 @pytest.mark.long
 @pytest.mark.parametrize("codec", ["every(3)|all|int8", "all|int8"])
 def test_the_average_outlasts_a_kill_and_a_replay_of_the_journal(tmp_path, codec):
-    settings = (f"sync.codec={codec}", "journal.steps=squeezed", "run.folder=run", "run.restarts=0")
+    settings = (f"sync.codec={codec}", "journal.steps=squeezed", "run.folder=run")
     words = ["train", "job.toml", "--workers", "2", *(f"--set={each}" for each in settings)]
     assert run_cli(words, cwd=tmp_path, faults=[Fault(rank, STEPS - 2, "kill") for rank in (0, 1)]).code != 0
     ended = run_cli(["resume", "run"], cwd=tmp_path)

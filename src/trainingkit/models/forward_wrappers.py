@@ -30,6 +30,7 @@ class Slot(enum.IntEnum):
     """The position of a wrapper, from innermost to outermost. A slot holds one wrapper."""
 
     STATISTICS = -20
+    SOFT_LABELS = -15
     EXPERT_LOAD = -11
     CONTEXT = -9
     LOCAL_SHARD = -8

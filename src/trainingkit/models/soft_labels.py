@@ -16,7 +16,7 @@ from trainingkit.models.forward_wrappers import Forward, Slot, wrap_forward
 
 def accept_soft_labels(model: nn.Module) -> None:
     """Make `model` return the cross-entropy for `labels` of [batch, classes] probabilities, as well as for indices."""
-    wrap_forward(model, Slot.CHUNKED_LOSS, _forward_with_soft_labels)
+    wrap_forward(model, Slot.SOFT_LABELS, _forward_with_soft_labels)
 
 
 def _forward_with_soft_labels(forward: Forward, /, *args: Any, labels: Tensor | None = None, **kwargs: Any) -> Any:

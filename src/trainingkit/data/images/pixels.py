@@ -143,10 +143,10 @@ def to_array(picture: Any, channels: int, view: View = WHOLE) -> np.ndarray:
             f"more than 8 bits per channel (mode {picture.mode!r}) would be clipped; scale it to 8 bits first"
         )
     mode = "L" if channels == 1 else "RGB"
-    size = view.size and view.size[::-1]
+    size = view.size and (view.size[1], view.size[0])
     if extent := _reduce_decoding(picture, view):
         # Its last row and column may be partial, and only the stored orientation says on which sides they are.
-        stored_size = size[::-1] if size and _is_transposed(picture) else size
+        stored_size = view.size if _is_transposed(picture) else size
         picture = _resize(picture, mode, extent, view.box, stored_size)
         ImageOps.exif_transpose(picture, in_place=True)
     else:
