@@ -118,6 +118,18 @@ def counting(pause_s: float = 0.0, link_bytes_per_s: float = 0.0) -> nn.Module:
     return Counting(pause_s)
 
 
+class Normalizing(Counting):
+    """Also keeps BatchNorm statistics of its raw input, which training does not affect."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.norm = nn.BatchNorm1d(16, affine=False)
+
+    def forward(self, input_ids: torch.Tensor, labels: torch.Tensor) -> dict[str, Any]:
+        self.norm(input_ids.float())
+        return super().forward(input_ids, labels)
+
+
 def _count_synchronizers(*_: Any) -> None:
     """Append the number of live `SynchronousMode` objects to `census.txt`."""
     from trainingkit.sync.modes.synchronous import SynchronousMode

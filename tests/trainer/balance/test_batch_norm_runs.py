@@ -17,6 +17,7 @@ from PIL import Image
 import trainingkit
 from ranks import Context, Pool
 from support.clocks import shifted_step_clock
+from trainingkit.trainer.tuning import compiled_forward
 
 FIXED = ["run.tune=false", "run.threads=1", "run.log_every=0", "eval.every=0", "precision.compute=fp32"]
 IMAGE_S = 100.0
@@ -48,7 +49,9 @@ class StemStatistics(trainingkit.Callback):
 
 
 def stem_statistics(_context: Context, settings: list[str]) -> dict[str, torch.Tensor]:
-    trainingkit.Trainer("pretrain", settings, callbacks=[stem := StemStatistics()]).fit()
+    stem = StemStatistics()
+    with mock.patch.object(compiled_forward, "BACKEND", "aot_eager"):
+        trainingkit.Trainer("pretrain", settings, callbacks=[stem]).fit()
     return stem.buffers
 
 
@@ -60,6 +63,7 @@ def stem_statistics(_context: Context, settings: list[str]) -> dict[str, torch.T
         "balance=[1,3] batch.size=4 parallel.recompute=full",
         "parallel.shard=2 batch.size=4",
         "parallel.pipeline=2",
+        pytest.param("batch.size=4 run.compile=on parallel.recompute=full", marks=pytest.mark.slow),
         pytest.param("balance=[1,3] batch.size=4 run.device=cuda", marks=pytest.mark.gpu(2, simulated=True)),
     ],
 )

@@ -44,6 +44,21 @@ def test_training_continues_like_plain_pytorch_after_the_first_host_is_killed(ho
 
 
 @pytest.mark.long
+@pytest.mark.parametrize("codec", ["none", "stream(4, tau=2)|none"])
+def test_batch_norm_statistics_outlast_the_first_host(hosts, codec):
+    model = "model.ref=elastic_models.py:Normalizing"
+    hosts.train("2:3", model, f"sync.codec={codec}", strikes={0: "forward:7:SIGKILL"})
+    hosts.finish(0, 1, 2)
+    run = hosts.run(1)
+    step, weights = check_replicas([run, hosts.run(2)])
+    expected = torch.nn.BatchNorm1d(16, affine=False)
+    for batch in global_batches(run, world_sizes(run, step)):
+        expected(batch.float())
+    tolerance = 1e-5 if codec == "none" else 0.15  # In local steps, the lost host takes its own samples with it.
+    torch.testing.assert_close(weights["norm.running_mean"], expected.running_mean, rtol=tolerance, atol=0)
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("codec", [INT4, pytest.param("auto", marks=pytest.mark.slow)])
 def test_run_survives_kills_during_an_exchange_and_during_the_recovery(hosts, codec):
     strikes = {1: "backward:6:SIGKILL", 0: "merge:1:SIGKILL"}

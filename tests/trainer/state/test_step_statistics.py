@@ -86,8 +86,8 @@ def whole_batches(steps: range) -> dict[str, Tensor]:
 
 
 def settings(codec: str, steps: int) -> Any:
-    step = {"accumulate": 2, "clip_norm": 0}
-    return config(sync={"codec": codec, "islands": "off"}, run={"steps": steps}, step=step, balance="off")
+    others: dict[str, Any] = {"step": {"accumulate": 2, "clip_norm": 0}, "balance": "off"}
+    return config(sync={"codec": codec, "islands": "off"}, run={"steps": steps}, **others)
 
 
 def train(context: Context, folder: str, codec: str, shares: list[int], steps: int, nan_step: int = 0) -> Any:
@@ -194,4 +194,4 @@ def test_recording_changes_neither_outputs_nor_gradients(is_compiled: bool) -> N
 
     for twin in (copy.deepcopy(recorded), pickle.loads(pickle.dumps(recorded))):
         twin(step_images(3))
-        assert twin.pooled.num_batches_tracked == recorded.pooled.num_batches_tracked + 1
+        assert (recorded.pooled.num_batches_tracked, twin.pooled.num_batches_tracked) == (3, 4)
