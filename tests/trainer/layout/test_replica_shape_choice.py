@@ -75,3 +75,15 @@ def test_the_stored_layout_replaces_auto_with_its_micro_batches(tmp_path: Path) 
     save_recipe(run, chosen)
     assert resolved_text(with_chosen_layout(recipe, run)) == resolved_text(chosen)
     assert [chosen.degrees(ranks).replicate for ranks in (2, 6)] == [1, 3]
+
+
+@pytest.mark.long
+def test_a_large_mixture_under_muon_gets_expert_parallelism(tmp_path: Path) -> None:
+    large_recipe(tmp_path)
+    config = {"model_type": "qwen3_moe", "num_hidden_layers": 8, "vocab_size": 512}
+    (tmp_path / "config.json").write_text(json.dumps(config))
+    settings = ["model.kind=hf", f"model.path={tmp_path}", "model.from_scratch=true", "parallel=auto", "batch.size=1"]
+    settings += ["data.kind=text", f"data.path={tmp_path / 'text.txt'}", "data.seq_len=1024", "optimizer.kind=muon"]
+    recipe = load_recipe("default", settings)
+    choice = choose_layout(recipe, describe_gpus([RankGpu("host", "NVIDIA A100-SXM4-40GB", 40 << 30)] * 8, []))
+    assert choice.apply(recipe).parallel.expert > 1, choice.reason
