@@ -14,6 +14,8 @@ from safetensors.torch import load_file
 from parallel.mesh_runs import losses, model_of, overrides
 from ranks.cli import run_cli
 from support.elastic_runs import changes
+from support.families import tiny_checkpoint
+from support.pretrained import write_chats
 from support.split_runs import SplitRun
 from trainingkit.core.runfolder import RunFolder
 
@@ -21,6 +23,7 @@ pytestmark = pytest.mark.long
 
 SHAPE = {"vocab_size": 272, "hidden_size": 16, "num_hidden_layers": 2, "intermediate_size": 16}
 SHAPE |= {"num_attention_heads": 2, "num_key_value_heads": 2, "moe_intermediate_size": 16, "num_experts_per_tok": 2}
+SHAPE |= {"initializer_range": 0.1}  # The scores of a narrower router are so close that rounding decides between them.
 LATENT_ATTENTION = {"kv_lora_rank": 8, "q_lora_rank": 8, "qk_rope_head_dim": 4, "qk_nope_head_dim": 4, "v_head_dim": 8}
 CONFIGS = {
     "deepseek_v3": LATENT_ATTENTION
@@ -29,6 +32,7 @@ CONFIGS = {
 }
 SETTINGS = {"data.seq_len": 16, "batch.global": 8, "precision.compute": "fp32", "run.tune": "false", "run.threads": 1}
 SETTINGS |= {"sync.codec": "none", "eval.samples": 8, "balance": "off"}
+SETTINGS |= {"optimizer.ns_form": "gram"}  # The other form rounds to bf16, which soon sends a token to another expert.
 EXPERT_PARALLEL = {"parallel.shard": 2, "parallel.expert": 2}
 BIAS = "model.layers.1.mlp.gate.e_score_correction_bias"
 
@@ -72,8 +76,8 @@ def relative_error(run: Path, alone: Path) -> float:
 def test_a_mesh_matches_one_process(tmp_path: Path, family: str, workers: int, layout: dict[str, Any]) -> None:
     alone = train(tmp_path / "alone", family, 1, {"run.steps": 4})
     run = train(tmp_path / "mesh", family, workers, {"run.steps": 4} | layout)
-    assert losses(run) == pytest.approx(losses(alone), rel=1e-4)
-    assert relative_error(run, alone) < 1e-2  # Muon may orthogonalize in bf16, whose values are 0.008 apart.
+    assert losses(run) == pytest.approx(losses(alone), rel=1e-5)
+    assert relative_error(run, alone) < 1e-3
     loads = [changes(RunFolder(each), "experts")[-1].detail for each in (run, alone)]
     assert loads[0] == loads[1] and loads[0]["least"] < 1 < loads[0]["most"]
 
@@ -129,3 +133,20 @@ def test_a_streamed_run_that_loses_a_rank_stays_balanced(hosts, family: str) -> 
     ExpertRun(hosts, {}).train_through_a_kill(family, {"run.steps": 80, "sync.codec": "stream(3, tau=2)|all|int8"})
     torch.testing.assert_close(model_of(hosts.run(0).root), model_of(hosts.run(1).root), rtol=0, atol=0)
     assert changes(hosts.run(1), "experts")[-1].detail["least"] > 0.25
+
+
+def test_verify_moves_the_bias_of_its_reference(tmp_path: Path) -> None:
+    _, *words = write_inputs(tmp_path, "deepseek_v3")
+    ended = run_cli(["verify", *words, "--workers", "2", *overrides(SETTINGS)], cwd=tmp_path, deadline_s=200)
+    assert ended.code == 0, ended.stdout + ended.stderr
+
+
+def test_a_published_model_is_balanced_if_its_routers_train(tmp_path: Path) -> None:
+    tiny_checkpoint(tmp_path / "model", "deepseek_v3")
+    write_chats(tmp_path / "chats.jsonl")
+    words = ["train", "finetune", "--model", "model", "--data", "chats.jsonl", "--steps", "3", "--no-tune"]
+    for name, rank in (("full", 0), ("lora", 2)):
+        ended = run_cli([*words, "--output_dir", name, "--set", f"lora.rank={rank}"], cwd=tmp_path, deadline_s=200)
+        assert ended.code == 0, ended.stdout + ended.stderr
+    assert 0 < model_of(tmp_path / "full")[f"model/{BIAS}"].abs().max() < 0.006
+    assert changes(RunFolder(tmp_path / "full"), "experts") and not changes(RunFolder(tmp_path / "lora"), "experts")
