@@ -135,6 +135,7 @@ def test_a_streamed_run_that_loses_a_rank_stays_balanced(hosts, family: str) -> 
     assert changes(hosts.run(1), "experts")[-1].detail["least"] > 0.25
 
 
+@pytest.mark.slow
 def test_verify_moves_the_bias_of_its_reference(tmp_path: Path) -> None:
     _, *words = write_inputs(tmp_path, "deepseek_v3")
     ended = run_cli(["verify", *words, "--workers", "2", *overrides(SETTINGS)], cwd=tmp_path, deadline_s=200)
