@@ -240,5 +240,9 @@ def muon(model: nn.Module, *, lr: float = 3e-3, muon_lr: float = 2e-2, **setting
     """
     from torch.nn.parallel import DistributedDataParallel
 
+    from trainingkit.optim.earlier_groups import accept_earlier_groups
+
     inner = model.module if isinstance(model, DistributedDataParallel) else model
-    return check(MuonSection, {"lr": lr, "muon_lr": muon_lr, **settings}).build(inner)
+    optimizer = check(MuonSection, {"lr": lr, "muon_lr": muon_lr, **settings}).build(inner)
+    accept_earlier_groups(optimizer, inner)
+    return optimizer

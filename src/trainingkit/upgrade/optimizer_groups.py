@@ -9,11 +9,11 @@ from collections.abc import Mapping, Sequence
 from typing import Any
 
 
-def upgrade_group(stored: Sequence[Mapping[str, Any]], names: Sequence[str], algorithm: str | None) -> dict[str, Any]:
+def upgrade_group(stored: Sequence[Mapping[str, Any]], names: Sequence[Any], algorithm: str | None) -> dict[str, Any]:
     """Return one of today's groups, with the settings of the stored group that it continues.
 
     Args:
-        stored: The stored groups, which list their parameters' names under `params`.
+        stored: The stored groups, which list their parameters' names or numbers under `params`.
         names: The parameters of today's group.
         algorithm: Its `algorithm`, if the optimizer combines Muon and AdamW.
 

@@ -72,6 +72,7 @@ from trainingkit.trainer.checkpoint.rank_state import (
     was_model_parallel,
 )
 from trainingkit.trainer.checkpoint.snapshot_interval import failure_history, make_schedule
+from trainingkit.trainer.checkpoint.stored_groups import StoredGroups
 from trainingkit.trainer.evaluate import eval_limit
 from trainingkit.trainer.resume_advice import no_snapshot_error
 from trainingkit.trainer.session.session import Session
@@ -89,6 +90,7 @@ class Checkpointer:
         notify: Called with (event, text) for notices to the user, for example about a damaged snapshot.
 
     Attributes:
+        stored_groups: Keeps the restored snapshot's parameter groups until its journal has been replayed.
         uploads: Copies the snapshots to the run's bucket, if it has one.
         without_sync_state: The restored snapshot, if its synchronizer's state was dropped because the mesh has changed
             or a disk of a split model is lost.
@@ -107,6 +109,7 @@ class Checkpointer:
         self._model = state.local_model
         self._parallel = state.parallel
         self._optimizer = state.optimizer
+        self.stored_groups = StoredGroups(state.local_model, state.optimizer)
         self._rate = state.rate
         self.without_sync_state: LocatedSnapshot | None = None
         self._sync = sync
@@ -420,6 +423,7 @@ class Checkpointer:
             tensors, state = read_rank(snapshot, session.rank % old)
             restored = rank_state.restore_rank_state(tensors, state, session.rank % old)
             restored = self._adapt_to_ranks(snapshot, old, restored)
+        restored = self.stored_groups.enter(state, restored)
         restore = partial(
             restore_training, self._model, self._optimizer, restored.training, restored.rest, omitted=self._pretrained
         )

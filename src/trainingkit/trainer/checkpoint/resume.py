@@ -107,8 +107,9 @@ def begin_or_resume(session: Session, checkpointer: Checkpointer, target: Replay
         notify("replay", replayed.text)
         step = replayed.step
         state = replayed.state if upgraded_data is None else upgrade_loop_state(replayed.state, upgraded_data)
-    if checkpointer.without_sync_state is not None:
-        # The next steps do not continue the snapshot's exchange, so their journal needs a snapshot of its own.
+    has_regrouped = on_all_ranks(session.snapshot_group, checkpointer.stored_groups.leave, doing="reading a snapshot")
+    if checkpointer.without_sync_state is not None or any(has_regrouped):
+        # The next steps continue with another exchange or other groups, so their journal needs a snapshot of its own.
         state = {key: value for key, value in state.items() if key != MARK}
     return StartPoint(step, state, replayed)
 
