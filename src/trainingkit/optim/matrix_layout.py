@@ -137,13 +137,13 @@ def layouts(model: nn.Module, *, split_qkv: bool = False) -> Mapping[Tensor, Lay
     return by_weight
 
 
-def count_matrices(model: nn.Module, weights: Iterable[Tensor]) -> Counter[tuple[int, int]]:
-    """Count the matrices in some of the model's weights, by their shape [out, in]."""
+def count_shapes(model: nn.Module, weights: Iterable[Tensor]) -> Counter[tuple[int, int, int]]:
+    """Count some of the model's weights by their shape [matrices, out, in]. Only experts have several matrices."""
     by_weight = layouts(model)
-    counts = Counter[tuple[int, int]]()
+    counts = Counter[tuple[int, int, int]]()
     for weight in weights:
         rows, columns = by_weight.get(weight, PLAIN).shape(weight.shape)
-        counts[rows, columns] += weight.numel() // (rows * columns)
+        counts[weight.numel() // (rows * columns), rows, columns] += 1
     return counts
 
 

@@ -219,7 +219,7 @@ class TrainerSettings:
         auto_boundary: Whether a pipeline sends int8 over a slow link, overriding `boundary_bytes`.
         eager_bytes: The host memory in which every rank first builds the whole model, if it does.
         chunked_loss: The loss holds the logits of only a few tokens at a time.
-        orthogonalized: The shapes of the matrices that Muon updates, each with the number of such matrices.
+        orthogonalized: The shapes [matrices, out, in] of the weights that Muon updates, each with their number.
         overrides_recipe: A plan also sets the codec and the LoRA rank if it uses none. This is false for a plan that
             was made without a recipe, which says nothing about them.
     """
@@ -235,7 +235,7 @@ class TrainerSettings:
     auto_boundary: bool = False
     eager_bytes: int = 0
     chunked_loss: bool = False
-    orthogonalized: tuple[tuple[tuple[int, int], int], ...] = ()
+    orthogonalized: tuple[tuple[tuple[int, int, int], int], ...] = ()
     overrides_recipe: bool = True
 
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from functools import lru_cache
 
@@ -111,22 +112,28 @@ def optimizer_seconds(job: TrainingJob, cluster: Cluster, layout: Layout, params
 
 
 def _muon_seconds(job: TrainingJob, cluster: Cluster, layout: Layout, owned: float) -> float:
-    """Estimate Muon's Newton-Schulz iterations. Each matrix is gathered on one rank of its replica, and sent back."""
+    """Estimate Muon's Newton-Schulz iterations.
+
+    A dense matrix is gathered on one rank of its replica, and sent back. Stacked experts are computed where they are.
+    """
     if job.trainer is None or not job.trainer.orthogonalized:
         return 0.0
     chip = job_chip(job, cluster.gpu, attention=True)
-    times = [(_orthogonalize_seconds(chip, *shape), count) for shape, count in job.trainer.orthogonalized]
+    shapes = dict(job.trainer.orthogonalized)
+    seconds = {shape: _orthogonalize_seconds(chip, *shape) for shape in shapes}
+    elements = {shape: math.prod(shape) * count for shape, count in shapes.items()}
+    dense = [shape for shape in shapes if shape[0] == 1]
     ranks = layout.shard_over * layout.tp
-    shared_s = sum(seconds * count for seconds, count in times) / (ranks * layout.pp)
-    sent = owned * BF16_BYTES
+    shared_s = sum(seconds[shape] * count for shape, count in shapes.items()) / (ranks * layout.pp)
+    sent = owned * BF16_BYTES * sum(elements[shape] for shape in dense) / sum(elements.values())
     exchange_s = 2 * all_to_all_seconds(cluster, axis_group(cluster, ranks, 1), sent, sent)
-    return max(shared_s, *(seconds for seconds, _ in times)) + exchange_s
+    return max([shared_s, *(seconds[shape] for shape in dense)]) + exchange_s
 
 
-def _orthogonalize_seconds(chip: Chip, rows: int, columns: int) -> float:
+def _orthogonalize_seconds(chip: Chip, matrices: int, rows: int, columns: int) -> float:
     short, long = sorted((rows, columns))
     shapes = ((short, short, long), (short, short, short), (short, long, short))
-    return NEWTON_SCHULZ_STEPS * sum(gemm_seconds(chip, *shape) for shape in shapes)
+    return NEWTON_SCHULZ_STEPS * sum(gemm_seconds(chip, *shape, batch=matrices) for shape in shapes)
 
 
 def exchange_time(

@@ -26,7 +26,7 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
 from trainingkit.models.chunked_loss import chunk_loss, chunked_heads
-from trainingkit.optim.matrix_layout import count_matrices
+from trainingkit.optim.matrix_layout import count_shapes
 from trainingkit.optim.roles import hidden_matrices
 from trainingkit.parallel.blocks import count_parameters
 from trainingkit.parallel.section import Degrees
@@ -260,7 +260,7 @@ def _apply_recipe(
     moment_bytes = moments * (1 if getattr(recipe.optimizer_section(), "states", None) == "8bit" else 4)
     chunk_loss(model, recipe.memory.chunked_loss)
     orthogonalized = hidden_matrices(model) if recipe.optimizer["kind"] == "muon" else []
-    shapes = count_matrices(model, orthogonalized)
+    shapes = count_shapes(model, orthogonalized)
     return replace(
         job,
         state_bytes=moment_bytes + (4 if weight_bytes == 4 else 0),
