@@ -1,6 +1,7 @@
 """`pretrain` on weighted sources of different kinds: each one's loss and epochs, and encoders on a stream."""
 
 import json
+import math
 from pathlib import Path
 
 import numpy as np
@@ -10,7 +11,7 @@ from transformers import AutoModelForCausalLM
 from support.documents import loss_of_separate_documents
 from support.streamed_corpora import SHARD_BYTES, as_jsonl, documents, use_small_shards
 from trainingkit.config.recipe import load_run_recipe
-from trainingkit.core.records import EvalRecord, read_records
+from trainingkit.core.records import EvalRecord, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.text.tokenizer import load_tokenizer
@@ -53,6 +54,37 @@ def test_a_run_and_eval_report_each_source(command, bucket):
         assert logged[f"epochs/{name}"] == pytest.approx(5 * 8 * share / len(train))
         mean += share * loss
     assert logged["loss"] == pytest.approx(mean, rel=1e-4)
+
+
+@pytest.mark.long
+def test_one_epoch_of_a_stream_trains_on_all_its_text_also_across_a_resume(command):
+    Path("web").mkdir()
+    for number in range(16):  # The sampled shards are the short ones.
+        texts = documents(f"s{number}x", 15 if number % 4 == 2 else 30)
+        Path(f"web/{number:02}.jsonl").write_bytes(as_jsonl(texts).ljust(SHARD_BYTES))
+    settings = ("run.folder=run", "run.epochs=1", "batch.global=16", "data.seq_len=128", "data.stream=on")
+    settings += ("run.tune=false", "precision.compute=fp32", "snapshot.every=2", "snapshot.keep=99", "workers=1")
+    options = [word for each in settings for word in ("--set", each)]
+    ended = command("train", "pretrain", "--data", "web", "--size", "100K", *options)
+    assert ended.code == 0, ended.stderr
+    run = RunFolder(Path("run"))
+
+    def read_steps():
+        records = read_records(run.metrics(0))[0]
+        return {each.step: (each.loss, each.lr) for each in records if isinstance(each, StepRecord)}
+
+    source = load_run_recipe(run).data_section().open().train
+    (stream,) = source.sources
+    windows = sum(map(stream.count_windows, range(16)))
+    steps = read_steps()
+    assert windows > 1.5 * len(source) and max(steps) == math.ceil(windows / 16)
+    assert steps[max(steps) - 1][1] > steps[max(steps)][1] > 0
+
+    resumed_step = 2 * math.ceil(len(source) / 32)  # The estimated epoch ends before it.
+    assert command("recover", "run", "--to-step", resumed_step).code == 0
+    ended = command("resume", "run")
+    assert ended.code == 0 and f"{resumed_step}." in ended.stdout, ended.stderr
+    assert read_steps() == steps
 
 
 @pytest.mark.long

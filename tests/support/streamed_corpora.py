@@ -41,9 +41,26 @@ def labeled_tokens(source, indices):
     return [token for each in labels for token in each[each != -100].tolist()]
 
 
-def epoch_tokens(source, epoch=0, seed=0):
-    """Return the tokens that training reads in an epoch, with the windows in their order in the corpus."""
-    return labeled_tokens(source, sorted(sample_order(source, seed).indices(epoch * len(source), len(source))))
+def tokens_in_corpus_order(windows, indices):
+    """Return the tokens of a streamed source's windows, in the order that they have in the corpus."""
+
+    def place(index):
+        return divmod(index - len(windows), len(windows.quotas))[::-1] if index >= len(windows) else (-1, index)
+
+    return labeled_tokens(windows, sorted(map(int, indices), key=place))
+
+
+def epoch_tokens(source):
+    """Return the tokens that a run of one epoch reads, in the order that they have in the corpus."""
+    order = sample_order(source, 0).expecting(len(source), 0)
+    length = len(source) + (order.excess(10 * len(source), 1) or 0)
+    indices = order.indices(0, length)
+    windows = source.sources[0]
+    return (
+        tokens_in_corpus_order(windows, indices)
+        if hasattr(windows, "quotas")
+        else labeled_tokens(source, sorted(indices))
+    )
 
 
 def marks(tokenizer, tokens):

@@ -27,6 +27,9 @@ class PhaseSection(Section):
     continues_data: bool | None = Field(
         default=None, description="start at the snapshot's data position; default: if the samples are the same"
     )
+    earlier_sources: list[int] | None = Field(
+        default=None, description="each source's number in the earlier run, or -1 for a new one; `train` records it"
+    )
     earlier_steps: float | None = Field(
         default=None, ge=0, description="all earlier training, in steps of this phase's batch; `train` records it"
     )

@@ -20,6 +20,14 @@ from trainingkit.data.mixture import sample_order
 from trainingkit.data.prefetch import Prefetcher
 
 T = TypeVar("T")
+SOURCES = "sources"
+"""The key of the sources' places in a loader's state."""
+EARLIER_SOURCES = "earlier_sources"
+"""The key of the places at which a phase begins."""
+EXCESS = "excess"
+"""The key of `MixtureOrder.excess`."""
+STEPS_AHEAD = 2
+"""The end of an epoch is known this many steps before it, so that the last step is known to be the last."""
 
 
 class Loader:
@@ -83,7 +91,10 @@ class Loader:
         self.order = sample_order(source, seed)
         self.counts = (batch_size,) * world_size
         self.waited_s = 0.0
+        self._seed = seed
         self._samples = 0
+        self._epochs: float | None = None
+        self._step_samples = 0
         self._prefetcher: Prefetcher[Batch] | None = None
 
     def __iter__(self) -> Loader:
@@ -125,6 +136,18 @@ class Loader:
         self.close()
         self.rank, self.world_size, self.counts = rank, world_size, (self.batch_size,) * world_size
 
+    def expect(self, samples: int, *, epochs: float | None, step_samples: int) -> None:
+        """Announce the run's length, so that streamed text whose epoch it completes is counted and not estimated.
+
+        Args:
+            epochs: The epochs that `samples` estimates, if any. The state then says by how much that is too few.
+            step_samples: The samples of an optimizer step.
+        """
+        self.close()
+        self.order = self.order.expecting(samples, self._samples)
+        self._epochs = epochs
+        self._step_samples = step_samples
+
     def again(self, batches: int) -> None:
         """Rewind the loader so that it repeats its last `batches` batches. All ranks must rewind together."""
         self.close()
@@ -150,11 +173,12 @@ class Loader:
         """Return the number of samples that all ranks have consumed, and the settings that fix their order."""
         return {
             "samples": self._samples,
-            "seed": self.order.seed,
+            "seed": self._seed,
             "length": self.order.n,
             "shuffle": self.shuffle,
             "world_size": self.world_size,
             "batch_size": self.batch_size,
+            **self._order_state(),
         }
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
@@ -163,7 +187,7 @@ class Loader:
         Raises:
             DataError: If the state is incomplete, or was saved with a different dataset size, seed or order.
         """
-        for name, expected in (("length", self.order.n), ("seed", self.order.seed), ("shuffle", self.shuffle)):
+        for name, expected in (("length", self.order.n), ("seed", self._seed), ("shuffle", self.shuffle)):
             if state_dict.get(name, "nothing") != expected:
                 raise _data_mismatch_error(name, state_dict.get(name, "nothing"), expected)
         samples = state_dict.get("samples")
@@ -171,12 +195,28 @@ class Loader:
             raise _data_mismatch_error("samples", samples, "a number of samples")
         self.close()
         self._samples = samples
+        self._restore_order(state_dict)
+
+    def _order_state(self) -> dict[str, Any]:
+        state: dict[str, Any] = {SOURCES: self.order.places(self._samples)}
+        if self._epochs is not None:
+            ahead = self._samples + STEPS_AHEAD * self._step_samples
+            state[EXCESS] = self.order.excess(ahead, self._epochs)
+        return state
+
+    def _restore_order(self, state_dict: dict[str, Any]) -> None:
+        if EARLIER_SOURCES in state_dict:
+            self.order = self.order.continued(state_dict[EARLIER_SOURCES])
+        else:
+            self.order = self.order.restored(state_dict.get(SOURCES), self._samples)
 
     def _start_prefetcher(self) -> Prefetcher[Batch]:
-        source, shuffle = self.source, self.shuffle
+        source = self.source
+        shuffle = self.shuffle
         order = self.order.in_steps(self._samples, self.global_batch)
         first = self._samples + sum(self.counts[: self.rank])
-        stride, count = self.global_batch, self.counts[self.rank]
+        stride = self.global_batch
+        count = self.counts[self.rank]
 
         def fetch(number: int, divide: Divide) -> Batch:
             if not count:
@@ -226,12 +266,23 @@ class HostLoader(Loader):
         """Set the local rank and local world size. Call this after `resize` and before `load_state_dict`."""
         self._local_rank, self._local_world_size, self._resized = local_rank, local_world_size, True
 
+    def expect(self, samples: int, *, epochs: float | None, step_samples: int) -> None:
+        """Do nothing, because the hosts would disagree on the length of an epoch."""
+
+    def _order_state(self) -> dict[str, Any]:
+        return {}  # Other hosts load this state too, and they have other sources.
+
+    def _restore_order(self, state_dict: dict[str, Any]) -> None:
+        pass
+
     def _host_samples_consumed(self) -> int:
         return self._samples * self._local_world_size // self.world_size
 
     def _start_prefetcher(self) -> Prefetcher[Batch]:
-        source, size = self.source, self.batch_size
-        first, stride = self._host_samples_consumed() + self._local_rank * size, self._local_world_size * size
+        source = self.source
+        size = self.batch_size
+        first = self._host_samples_consumed() + self._local_rank * size
+        stride = self._local_world_size * size
         order = self.order.in_steps(self._host_samples_consumed(), stride)
 
         def fetch(number: int, divide: Divide) -> Batch:

@@ -10,7 +10,9 @@ a * b - n < a. It is not cryptographically secure.
 from __future__ import annotations
 
 import math
-from dataclasses import dataclass
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass, replace
+from typing import Any
 
 import numpy as np
 
@@ -28,6 +30,7 @@ class SampleOrder:
     Args:
         n: The number of samples per epoch, with 1 <= n < 2**62.
         seed: Any integer. Only its low 64 bits are used.
+        offset: The positions that earlier phases have read. This order's position 0 follows them.
 
     Raises:
         DataError: If there are no samples.
@@ -35,6 +38,7 @@ class SampleOrder:
 
     n: int
     seed: int
+    offset: int = 0
 
     def __post_init__(self) -> None:
         if not 1 <= self.n < 1 << 62:
@@ -58,9 +62,32 @@ class SampleOrder:
     def read_ahead(self, first_position: int, last_position: int) -> None:
         """Do nothing, because all samples are at hand."""
 
+    def expecting(self, samples: int, position: int) -> SampleOrder:
+        """Return the order for a run of `samples` samples, which is the same."""
+        return self
+
+    def excess(self, position: int, epochs: float) -> int | None:
+        """Return None, because `n` is exact."""
+        return None
+
+    def places(self, position: int) -> list[dict[str, Any]]:
+        """Return the state of the one source after `position` samples."""
+        return [{"seed": self.seed, "length": self.n, "position": self.offset + position, "offset": self.offset}]
+
+    def restored(self, places: Sequence[Mapping[str, Any]] | None, position: int) -> SampleOrder:
+        """Return the order that `places` belong to."""
+        return replace(self, seed=places[0]["seed"], offset=places[0]["offset"]) if places else self
+
+    def continued(self, places: Sequence[Mapping[str, Any] | None]) -> SampleOrder:
+        """Return the order of a phase that begins at the `places` of an earlier run."""
+        (place,) = places
+        if place is None or place["length"] != self.n:  # Other samples have another permutation.
+            return self
+        return replace(self, seed=place["seed"], offset=place["position"])
+
     def at(self, j: int) -> tuple[int, int]:
         """Return the (epoch, index) at position `j` >= 0."""
-        return j // self.n, int(self.indices(j, 1)[0])
+        return (self.offset + j) // self.n, int(self.indices(j, 1)[0])
 
     def indices(self, start: int, count: int) -> np.ndarray:
         """Return the indices at `count` positions from `start`, which may span epochs.
@@ -68,7 +95,7 @@ class SampleOrder:
         Returns:
             [count] int64, each 0 <= index < n.
         """
-        numbers = np.arange(start, start + count, dtype=np.uint64)
+        numbers = np.arange(self.offset + start, self.offset + start + count, dtype=np.uint64)
         epochs, positions = np.divmod(numbers, np.uint64(self.n))
         key = np.full(1, self.seed & _LOW_64, dtype=np.uint64)
         keys = _splitmix64(_splitmix64(key + _GOLDEN) + epochs * _GOLDEN)

@@ -32,7 +32,8 @@ from trainingkit.core.urls import RemoteFile, as_url, is_url, list_url, open_url
 from trainingkit.data.files import DataFile, advise_on_ranges, find_files
 
 MAX_OUTAGE_S = 1800.0
-FIRST_PAUSE_S, MAX_PAUSE_S = 0.5, 30.0
+FIRST_PAUSE_S = 0.5
+MAX_PAUSE_S = 30.0
 PARALLEL_DOWNLOADS = 16
 FIELD = "data.path"
 

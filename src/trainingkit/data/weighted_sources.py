@@ -130,7 +130,8 @@ def mix_corpora(sources: Sequence[WeightedSource], corpora: Sequence[Corpus]) ->
     warnings: list[str] = []
     bytes_per_token = 0.0
     for source, corpus in zip(sources, corpora, strict=True):
-        info, share = corpus.info, source.weight / sum(weights)
+        info = corpus.info
+        share = source.weight / sum(weights)
         counts = {"train_samples": info.train_samples, "validation_samples": info.validation_samples}
         entries.append({"name": source.name, "share": share, **counts})
         label = f"Source:     {source.name}, {100 * share:.3g}%: "

@@ -58,7 +58,7 @@ from trainingkit.trainer.memory.budget import before_large_gradients, begin_load
 from trainingkit.trainer.session.agreement import check_ranks_agree, inputs_fingerprint
 from trainingkit.trainer.session.session import Session, make_tuner, open_session, summarize_tuning
 from trainingkit.trainer.setup.choices import describe_choices
-from trainingkit.trainer.setup.epochs import with_total_steps
+from trainingkit.trainer.setup.epochs import expected_samples, with_total_steps
 from trainingkit.trainer.setup.global_batch import ModelCosts, describe_global_batch, make_global_loader
 from trainingkit.trainer.setup.open_data import open_data, save_preprocessing
 from trainingkit.trainer.setup.prepare_model import build_initial_model, ineffective_settings, prepare_model
@@ -398,6 +398,8 @@ def _train(kit: Kit, corpus: Corpus, loader: Loader, results: EarlyStopping, sam
         is_scheduled = step == recipe.eval.first_step or (every > 0 and step > 0 and step % every == 0)
         return is_scheduled and results.last_step != step and not kit.stopped
 
+    step_samples = recipe.samples_per_step(kit.session.data_ranks)
+    loader.expect(expected_samples(recipe, corpus.info), epochs=recipe.run.epochs, step_samples=step_samples)
     kit.model.train()
     needs_baseline = kit.step_number == recipe.eval.first_step == 0 and not kit.was_just_admitted
     # A stop may have preempted the evaluation of its step.

@@ -23,6 +23,7 @@ from trainingkit.data.batch import Batch, gather
 from trainingkit.data.mixture import sample_order
 from trainingkit.models.quantization import round_to_4bit
 from trainingkit.trainer.loss import find_loss, loss_weight
+from trainingkit.trainer.setup.epochs import expected_samples
 from trainingkit.trainer.setup.open_data import open_data
 from trainingkit.trainer.setup.packing_and_fusion import separate_documents
 from trainingkit.trainer.state.rng import seed_all
@@ -76,6 +77,7 @@ class Reference:
         self.recipe = recipe
         corpus = open_data(recipe)
         self._source = corpus.train
+        self._order = sample_order(corpus.train, recipe.run.seed).expecting(expected_samples(recipe, corpus.info), 0)
         seed_all(recipe.run.seed)
         with _model_failures():
             self.model = recipe.build_model(corpus.info).cpu()
@@ -102,7 +104,7 @@ class Reference:
         if split or self.batch_statistic:
             size = recipe.with_equal_batches(replicas).batch.size
             size //= recipe.parallel.micro_batches if recipe.parallel.pipeline > 1 else 1
-        order = sample_order(self._source, recipe.run.seed)
+        order = self._order
         starts = range((step - 1) * total, step * total, size)
         return [gather(self._source, order.indices(start, min(size, step * total - start)), start) for start in starts]
 

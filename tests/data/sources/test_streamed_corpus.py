@@ -22,6 +22,7 @@ from support.streamed_corpora import (
     tokenizer_of,
     use_small_shards,
 )
+from trainingkit.config.phase import PhaseSection
 from trainingkit.core.errors import ConfigError, DataError, StorageError
 from trainingkit.data import remote
 from trainingkit.data.loader import Loader
@@ -33,6 +34,7 @@ from trainingkit.data.text.build import BuildOptions, build_tokens
 from trainingkit.data.text.whole_text import WholeText
 from trainingkit.trainer.balance.deal import CostModel, MicroBatchLimit
 from trainingkit.trainer.balance.global_loader import GlobalLoader
+from trainingkit.trainer.checkpoint.phase_start import data_position
 
 SEQ_LEN = 32
 
@@ -82,7 +84,7 @@ def as_parquet(texts):
     return file.getvalue()
 
 
-def test_no_text_is_repeated_in_an_epoch_and_the_rest_comes_later(tmp_path):
+def test_an_epoch_has_all_text_once(tmp_path):
     (folder := tmp_path / "corpus").mkdir()
     texts = {name: documents(name, 400) for name in ("lines", "rows", "gzip", "zstd", "parquet")}
     texts["dense"] = documents("dense", 200, words=["q7", "z9x", "k"])  # Its bytes hold far more tokens.
@@ -94,14 +96,77 @@ def test_no_text_is_repeated_in_an_epoch_and_the_rest_comes_later(tmp_path):
     settings = corpus_at(folder, seq_len=128)
     corpus, tokenizer = settings.open(), tokenizer_of(settings)
     held_out = set(marks(tokenizer, corpus.validation.stream.read(0, len(corpus.validation.stream)).tolist()))
-    first, *others = (marks(tokenizer, epoch_tokens(corpus.train, epoch)) for epoch in range(4))
-    later = [mark for epoch in others for mark in epoch]
+    seen = Counter(marks(tokenizer, epoch_tokens(corpus.train)))
     everything = {text.partition(" ")[0] for each in texts.values() for text in each}
-    assert max(Counter(mark for mark in first if mark in everything).values()) == 1
-    assert len(first) > 0.85 * len(everything)
-    assert held_out and held_out.isdisjoint(first + later)
-    # The cut between two epochs may go through a mark.
-    assert len(everything - held_out - {*first, *later}) <= 2
+    assert held_out and seen == Counter(everything - held_out)
+
+
+def write_unequal_shards(folder, count):
+    """Write shards of one size, of which every third has far more tokens, and every third far fewer."""
+    folder.mkdir()
+    for number in range(count):
+        texts = documents(f"s{number}x", *[(40,), (70, ["q7", "z9x", "k"]), (10,)][number % 3])
+        (folder / f"{number:03}.jsonl").write_bytes(as_jsonl(texts).ljust(SHARD_BYTES))
+    return folder
+
+
+def rows_of(loader, steps):
+    return [tuple(row) for _ in range(steps) for row in next(loader)["labels"].tolist()]
+
+
+def test_a_resume_continues_a_counted_epoch_without_reading_the_earlier_shards(tmp_path, cache):
+    settings = corpus_at(write_unequal_shards(tmp_path / "corpus", 60), seq_len=256)
+
+    def new_loader():
+        source = settings.open().train
+        loader = Loader(source, 8, seed=0, threads=0)
+        loader.expect(len(source), epochs=1, step_samples=8)
+        return loader
+
+    def prepared_shards():
+        finish_reading_ahead()
+        return len(list(cache.glob("trainingkit/shards/*.tokens")))
+
+    loader = new_loader()
+    rows_of(loader, 1)
+    assert prepared_shards() <= 2 + 4
+    rows_of(loader, len(loader.source) * 9 // 10 // 8)
+    state = loader.state_dict()
+    expected = rows_of(loader, 3)
+    prepared_shards()
+    shutil.rmtree(cache / "trainingkit/shards")
+    resumed = new_loader()
+    resumed.load_state_dict(state)
+    assert rows_of(resumed, 3) == expected and resumed.state_dict() == loader.state_dict()
+    assert prepared_shards() <= 2 * 16
+
+
+@pytest.mark.parametrize(("stream", "seq_len"), [("off", 128), ("on", 128), ("on", 256)])
+def test_a_phase_with_other_weights_repeats_no_text(tmp_path, stream, seq_len):
+    folders = [write_shards(tmp_path / "web", 16), tmp_path / "code"]
+    folders[1].mkdir()
+    (folders[1] / "a.jsonl").write_bytes(as_jsonl(documents("code", 600)))
+
+    def mixture(weights, length):
+        sources = [{"path": str(path), "weight": weight} for path, weight in weights]
+        settings = CorpusData(sources=sources, seq_len=length, tokenizer=str(tokenizer_path), stream=stream)
+        return settings.open()
+
+    tokenizer_path = corpus_at(folders[0]).tokenizer_path()
+    tokenizer = tokenizer_of(corpus_at(folders[0]))
+    first = Loader(mixture([(folders[0], 3), (folders[1], 1)], 128).train, 8, seed=0, threads=0)
+    before = rows_of(first, 6)
+    corpus = mixture([(folders[1], 1), (folders[0], 2)], seq_len)
+    phase = PhaseSection(earlier_sources=[1, 0])
+    state = data_position({"feed": {"loader": first.state_dict()}}, phase, 1, corpus.info)["feed"]["loader"]
+    after = []
+    for _ in range(2):  # The second loader resumes the phase.
+        loader = Loader(corpus.train, 8, seed=1, threads=0)
+        loader.load_state_dict(state)
+        after += rows_of(loader, 2)
+        state = loader.state_dict()
+    seen = [mark for row in before + after for mark in marks(tokenizer, [token for token in row if token >= 0])]
+    assert len(seen) > 50 and len(set(seen)) == len(seen)
 
 
 def test_a_short_shard_is_padded_without_labels(tmp_path):
@@ -183,7 +248,7 @@ def test_the_cache_stays_within_its_limit_and_deleted_shards_come_back(tmp_path,
     tokens = epoch_tokens(source)
     # The limit is raised to two groups of 16 shards.
     assert sum(path.stat().st_size for path in cache.glob("trainingkit/shards/*")) < 0.4 * 2 * len(tokens)
-    assert labeled_tokens(source, range(3)) == tokens[: len(labeled_tokens(source, range(3)))]
+    assert epoch_tokens(source) == tokens
 
 
 @pytest.mark.long

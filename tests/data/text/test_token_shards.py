@@ -7,10 +7,11 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-from support.streamed_corpora import END, epoch_tokens, use_small_shards
+from support.streamed_corpora import END, as_jsonl, documents, epoch_tokens, labeled_tokens, use_small_shards
 from trainingkit.core.errors import DataError
+from trainingkit.data.mixture import Mixture
 from trainingkit.data.sources.corpus import CorpusData
-from trainingkit.data.text.tokenizer import save_tokenizer, train_bpe
+from trainingkit.data.text.tokenizer import load_tokenizer, save_tokenizer, train_bpe
 
 PARAGRAPHS = Path(textwrap.__file__).read_text(encoding="utf-8").split("\n\n")
 
@@ -80,7 +81,8 @@ def test_remote_shards_are_read_in_ranges_and_their_ends_are_held_out(folder, to
     tokens = write_shard(folder / "web_text_document.bin", "megatron <i4", documents * 4)
     corpus = open_shards(bucket.put_folder("shards", folder), root / "right")
     assert sum(request.size for request in bucket.requests) < 0.6 * 4 * len(tokens)
-    assert epoch_tokens(corpus.train) + all_tokens(corpus.validation) == tokens
+    with_copies = Mixture([corpus.train.sources[0].source], [1])  # These documents repeat the held-out ones.
+    assert epoch_tokens(with_copies) + all_tokens(corpus.validation) == tokens
 
 
 @pytest.mark.parametrize("name", ["similar", "small"])
@@ -115,3 +117,25 @@ def test_shards_without_a_tokenizer_are_refused_with_the_remedy(folder, tokenize
     (folder / "README.md").write_text("These are tokens.\n" * 50)
     with pytest.raises(DataError, match="--tokenizer"):
         CorpusData(path=str(folder)).open()
+
+
+@pytest.mark.parametrize("stream", ["on", "off"])
+@pytest.mark.parametrize("is_mixed", [False, True])
+def test_copies_of_the_validation_text_are_removed_from_token_shards(folder, tokenizers, stream, is_mixed):
+    right = tokenizers[0] / "right"
+    tokenizer = load_tokenizer(right)
+    texts = documents("web", 200)
+    tokens = [token for text in texts for token in (*tokenizer.encode(text).ids, tokenizer.token_to_id(END))]
+    write_shard(folder / "a.bin", "nanogpt <u2", [tokens, tokens])
+    (folder.parent / "a.jsonl").write_bytes(as_jsonl(texts))
+    paths = [folder, folder.parent / "a.jsonl"][: 1 + is_mixed]
+    sources = [{"path": str(path), "weight": 1} for path in paths]
+    corpus = CorpusData(sources=sources, tokenizer=str(right), seq_len=128, stream=stream).open()
+
+    def passages(rows):
+        return {tuple(row[start : start + 32]) for row in rows for start in range(len(row) - 31)}
+
+    held_out = passages(all_tokens(split) for split in corpus.validation.sources)
+    for source in corpus.train.sources:
+        rows = [labeled_tokens(source, [index]) for index in range(len(source))]
+        assert passages(rows).isdisjoint(held_out) and sum(map(len, rows)) > 0.7 * 128 * len(rows)

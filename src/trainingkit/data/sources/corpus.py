@@ -6,9 +6,10 @@ The tokenizer is trained on the text, named, or that of a token folder. Each sou
 from __future__ import annotations
 
 import dataclasses
+import functools
 import os
 from pathlib import Path
-from typing import Any, ClassVar, Literal, Self
+from typing import Any, ClassVar, Literal, Self, cast
 
 from pydantic import Field, SerializerFunctionWrapHandler, field_validator, model_serializer, model_validator
 
@@ -23,8 +24,9 @@ from trainingkit.data.sources.tokens import DocumentAttention, TokensData
 from trainingkit.data.text.conversion import TextOptions
 from trainingkit.data.text.documents import Span
 from trainingkit.data.text.framing import Framing
-from trainingkit.data.text.readers import CorpusReader, TokenFolder, choose_reader
+from trainingkit.data.text.readers import CorpusReader, StoredTokens, StreamedText, TokenFolder, choose_reader
 from trainingkit.data.text.shard_cache import ShardCache
+from trainingkit.data.text.streams import Windows
 from trainingkit.data.text.token_cache import (
     SAMPLE_BYTES_PER_ENTRY,
     sample_spans,
@@ -32,6 +34,7 @@ from trainingkit.data.text.token_cache import (
     trained_tokenizer,
     vocabulary_digest,
 )
+from trainingkit.data.text.token_copies import hash_passages, without_passages
 from trainingkit.data.text.tokenizer import MIN_BPE_VOCAB, find_separator, load_tokenizer, vocabulary_size
 from trainingkit.data.weighted_sources import WeightedSource, mix_corpora, with_names
 
@@ -160,12 +163,15 @@ class CorpusData(HubDatasetSection):
             )
         separator_id = folder.manifest.separator_id if folder else find_separator(tokenizer, path, None)[1]
         cache = ShardCache(parse_bytes(self.cache_size, field="data.cache_size"))
+        framings = [
+            framing if isinstance(each, TokenFolder) or not only_token_folders else Framing() for each in readers
+        ]
         corpora = []
-        for reader in readers:
-            own = framing if isinstance(reader, TokenFolder) or not only_token_folders else Framing()
+        for reader, own in zip(readers, framings, strict=True):
             excluded = _others_validation(readers, reader)
-            windows = reader.open(tokenizer, separator_id, own.text_length(self.seq_len), cache, excluded)
-            corpora.append(own.apply(windows, separator_id))
+            corpora.append(reader.open(tokenizer, separator_id, own.text_length(self.seq_len), cache, excluded))
+        corpora = _without_copied_tokens(readers, corpora, separator_id)
+        corpora = [own.apply(windows, separator_id) for own, windows in zip(framings, corpora, strict=True)]
         corpus = mix_corpora(self.sources, corpora) if self.sources else _with_own_order(corpora[0])
         corpus = corpus.with_info(document_end_id=separator_id if self.document_attention else None)
         if is_one_folder:  # Its digest covers its tokenizer.
@@ -220,6 +226,20 @@ def _first_token_folder(readers: list[CorpusReader]) -> TokenFolder | None:
 def _others_validation(readers: list[CorpusReader], own: CorpusReader) -> list[Span]:
     """Return the validation text of the other sources, which may overlap this one, as a folder and its best part do."""
     return [span for reader in readers if reader is not own for span in reader.validation_text()]
+
+
+def _without_copied_tokens(readers: list[CorpusReader], corpora: list[Corpus], separator_id: int) -> list[Corpus]:
+    """Remove the copies of validation text that the readers cannot find, because one side is stored as tokens."""
+    has_tokens = [isinstance(reader, StoredTokens | TokenFolder) for reader in readers]
+    passages = functools.cache(lambda number: hash_passages(cast(Windows, corpora[number].validation)))
+    filtered = []
+    for own, (reader, corpus) in enumerate(zip(readers, corpora, strict=True)):
+        numbers = [other for other in range(len(readers)) if other != own and (has_tokens[own] or has_tokens[other])]
+        if isinstance(reader, StoredTokens) and reader.holds_out:  # Copies stay if the user has chosen both splits.
+            numbers.append(own)
+        may_probe = not isinstance(reader, StreamedText)
+        filtered.append(without_passages(corpus, list(map(passages, numbers)), separator_id, may_probe=may_probe))
+    return filtered
 
 
 def _with_own_order(corpus: Corpus) -> Corpus:

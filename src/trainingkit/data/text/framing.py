@@ -10,7 +10,7 @@ import numpy as np
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.data.contract import IGNORED, Corpus, Sample, Source
-from trainingkit.data.mixture import Streamed
+from trainingkit.data.mixture import SourceOrder, Streamed
 
 
 @dataclass(frozen=True)
@@ -72,8 +72,5 @@ class _FramedSource:
 class _FramedStream(_FramedSource):
     """A `Streamed` source, which keeps its order."""
 
-    def locate(self, seed: int, start: int, count: int) -> tuple[np.ndarray, np.ndarray]:
-        return cast(Streamed, self.source).locate(seed, start, count)
-
-    def read_ahead(self, seed: int, position: int, lanes: tuple[float, float]) -> None:
-        cast(Streamed, self.source).read_ahead(seed, position, lanes)
+    def source_order(self, seed: int) -> SourceOrder:
+        return cast(Streamed, self.source).source_order(seed)

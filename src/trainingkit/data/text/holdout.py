@@ -27,7 +27,8 @@ from trainingkit.data.text.documents import (
 )
 from trainingkit.data.text.token_cache import locked_entry
 
-VALIDATION_SHARE, MAX_VALIDATION_BYTES = 0.05, 20 * 10**6
+VALIDATION_SHARE = 0.05
+MAX_VALIDATION_BYTES = 20 * 10**6
 BLOCKS, MIN_BLOCK_BYTES = 16, 1024
 """The held-out text consists of about this many blocks, so that it represents a file that is sorted by source."""
 MIN_FILE_SHARE_BYTES = 256

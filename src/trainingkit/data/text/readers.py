@@ -141,7 +141,8 @@ class StreamedText:
         self, tokenizer: Any, separator_id: int, seq_len: int, cache: ShardCache, excluded: Sequence[Span]
     ) -> Corpus:
         """Tokenize the validation text, and estimate the number of training tokens."""
-        sample, files = self._sample, [*self._train.files, *self._validation.files]
+        sample = self._sample
+        files = [*self._train.files, *self._validation.files]
         note_read(file.path for file in files if not is_url(file.path))
         shards = TextShards(self._train, sample, tokenizer, separator_id, excluded)
         validation, held_out = cached_tokens(sample.spans("validation"), tokenizer, separator_id)
@@ -224,7 +225,8 @@ class TokenFolder:
         return corpus.with_overview(summary)
 
     def _open_stream(self, seq_len: int, cache: ShardCache) -> Corpus:
-        manifest, section = self.manifest, self.section
+        manifest = self.manifest
+        section = self.section
         if section.validation_path is not None:
             advice = "Remove it to validate on the folder's own split, or set data.stream = 'off'."
             problem = "A streamed token folder cannot use `data.validation_path`."
@@ -257,7 +259,11 @@ class TokenFolder:
 
 
 class StoredTokens:
-    """The token shards of nanoGPT, llm.c or Megatron."""
+    """The token shards of nanoGPT, llm.c or Megatron.
+
+    Attributes:
+        holds_out: Whether the validation split is cut from the training shards.
+    """
 
     def __init__(self, settings: CorpusSettings, listings: list[list[DataFile]], *, streams: bool) -> None:
         files = [file for listing in listings for file in listing]
@@ -271,6 +277,7 @@ class StoredTokens:
         splits = find_corpus_files(settings, [list(filter(token_shards.is_shard, each)) for each in listings])
         self._train = _flattened(splits.train)
         self._validation = _flattened((path, filter(token_shards.is_shard, each)) for path, each in splits.validation)
+        self.holds_out = not self._validation
         self._warnings = list(splits.warnings)
         if others:
             self._warnings.append(f"Skipped {format_plural(len(others), 'file')} beside the token shards.")

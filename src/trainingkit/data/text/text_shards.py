@@ -33,8 +33,9 @@ from trainingkit.data.text.holdout import VALIDATION_SHARE, copies_warnings, hol
 from trainingkit.data.text.token_cache import CACHE_VERSION, encode_spans, locked, sample_spans, spans_key, token_dtype
 from trainingkit.data.text.tokenizer import prompt_prefix
 
-SAMPLED_SHARDS, SAMPLED_BYTES = 4, 1 << 28
-"""The sample has this many shards of each format, or fewer if they exceed this size."""
+SAMPLED_SHARDS = 4
+SAMPLED_BYTES = 1 << 28
+"""The sample has `SAMPLED_SHARDS` shards of each format, or fewer if they exceed this size."""
 MAX_HELD_OUT_SHARE = 0.25
 """The largest fraction of the sampled shards that becomes validation text."""
 MAX_VALIDATION_BYTES = 4 * 10**6
@@ -127,7 +128,8 @@ def _divide(files: Sequence[DataFile], *, can_cut: bool) -> Iterator[_Unit]:
             small_bytes += file.n_bytes
             if small_bytes >= shard_stream.SHARD_BYTES:
                 yield _Unit(small, kind)
-                small, small_bytes = [], 0
+                small = []
+                small_bytes = 0
         if small:
             yield _Unit(small, kind)
 
@@ -281,6 +283,8 @@ class TextShards:
     Args:
         excluded: The validation text of other sources, whose copies are removed too.
     """
+
+    has_exact_quotas = False
 
     def __init__(
         self, files: TextFiles, sample: TextSample, tokenizer: Any, separator_id: int, excluded: Sequence[Span]

@@ -153,7 +153,8 @@ def hold_out_tokens(ranges: Sequence[TokenRange], count: int) -> tuple[list[Toke
     """Return the training and validation tokens. About `count` come from the ends of a few evenly spaced files."""
     files = min(HELD_OUT_FILES, len(ranges))
     chosen = {(2 * number + 1) * len(ranges) // (2 * files) for number in range(files)}
-    train, validation = list(ranges), []
+    train = list(ranges)
+    validation = []
     for number in sorted(chosen):
         whole = ranges[number]
         cut = whole.stop - min(count // files, len(whole) // 2)
@@ -174,6 +175,8 @@ class TokenShards:
     Args:
         check: Called with each file before a part of it is read.
     """
+
+    has_exact_quotas = True
 
     def __init__(self, ranges: Sequence[TokenRange], check: Callable[[TokenRange], None]) -> None:
         self._ranges = [each for each in ranges if len(each)]

@@ -100,7 +100,9 @@ def find_corpus_files(settings: CorpusSettings, listings: list[list[DataFile]]) 
     Args:
         listings: The files of each of `settings.paths()`.
     """
-    train, validation, warnings = [], [], []
+    train = []
+    validation = []
+    warnings = []
     for number, path in enumerate(settings.paths()):
         # A further path may as a whole be named for held-out text.
         split = None if number == 0 or settings.validation_path else held_out_split(path)
@@ -205,7 +207,8 @@ class WholeText:
         spans = whole_files([file for files in compress(sources, undivided) for file in files])
         if divided := [files for files, is_whole in zip(sources, undivided, strict=True) if files and not is_whole]:
             trained, drawn = self._split(divided)
-            spans, held_out = spans + trained, held_out + drawn
+            spans = spans + trained
+            held_out = held_out + drawn
         spans = _remove_copies(spans, held_out, warnings, may_remove=bool(divided))
         return CorpusText(spans, held_out, tuple(notes), tuple(dict.fromkeys(warnings)))
 

@@ -61,7 +61,7 @@ def phase_table(name: str, overrides: Sequence[str]) -> toml.Table:
         config = with_context(config, seq_len=info.seq_len or 0, trained_len=trained_len, changes=config_changes)
         derived["model"] = {"config": json.dumps(config)}
     if not derived["phase"]["continues_data"]:
-        # With the same seed, a corpus that stays in the mix would repeat its first samples.
+        # With the same seed, a corpus whose place cannot be continued would repeat its first samples.
         derived["run"] = {"seed": (earlier.recipe.run.seed + 1) % 2**63}
     derived = toml.overlay(derived, _derive_training(earlier, info, recipe, given, target.tokens))
 
@@ -130,8 +130,25 @@ def _describe_start(earlier: EarlierRun, info: DataInfo, recipe: Recipe) -> dict
         "step": earlier.snapshot.step,
         "snapshot_time": earlier.snapshot.time_s,
         "continues_data": has_same_samples and recipe.run.seed == earlier.recipe.run.seed,
+        "earlier_sources": _match_sources(recipe, earlier.recipe, has_same_samples=has_same_samples),
         "longest_seq_len": max(filter(None, lengths), default=None),
     }
+
+
+def _match_sources(recipe: Recipe, earlier: Recipe, *, has_same_samples: bool) -> list[int]:
+    """Return the number that each source had in the earlier run, or -1. A wrong match only changes the order."""
+    sources = _identify_sources(recipe)
+    if recipe.run.seed != earlier.run.seed:  # The user asks for another order.
+        return [-1] * len(sources)
+    if has_same_samples:
+        return list(range(len(sources)))
+    before = _identify_sources(earlier)
+    return [before.index(source) if source in before else -1 for source in sources]
+
+
+def _identify_sources(recipe: Recipe) -> list[tuple[str, str | None]]:
+    sources = recipe.data.get("sources") or [recipe.data]
+    return [(str(source.get("path")).rstrip("/"), source.get("subset")) for source in sources]
 
 
 def _derive_training(

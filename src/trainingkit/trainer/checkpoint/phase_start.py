@@ -20,9 +20,11 @@ from torch.optim import Optimizer
 from trainingkit.config.local_settings import find_moved
 from trainingkit.config.phase import PhaseSection
 from trainingkit.config.recipe import KitConfig, Recipe
+from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import CheckpointError, ConfigError
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.urls import is_url
+from trainingkit.data.loader import EARLIER_SOURCES, EXCESS, SOURCES
 from trainingkit.parallel.parallel_model import ParallelModel
 from trainingkit.recovery import layout, manifest, restore_training
 from trainingkit.recovery.all_ranks import run_together
@@ -146,6 +148,28 @@ def load_training_state(
     return state
 
 
-def data_position(saved: Mapping[str, Any]) -> dict[str, Any]:
-    """Return the part of a saved loop state from which the same data continue."""
-    return {"feed": saved["feed"] and {**saved["feed"], "mark": None}}
+def data_position(saved: Mapping[str, Any], phase: PhaseSection, seed: int, data: DataInfo) -> dict[str, Any] | None:
+    """Return the data position at which a phase begins, or None if it has no source whose order can continue.
+
+    Args:
+        saved: The earlier run's loop state.
+        seed, data: Those of the phase.
+    """
+    feed = saved["feed"]
+    if not feed:
+        return None
+    loader = feed.get("loader") or {}
+    places = loader.get(SOURCES, [])
+    # A streamed source must count the samples that this phase takes from zero.
+    if phase.continues_data and not any("group" in place for place in places):
+        return {"feed": {**feed, "mark": None}}
+    lengths = [source["train_samples"] for source in data.sources] or [data.train_samples]
+    earlier: list[Mapping[str, Any] | None] = []
+    for number, length in zip(phase.earlier_sources or [-1] * len(lengths), lengths, strict=True):
+        place = places[number] if 0 <= number < len(places) else None
+        # Only a stream has an order of shards, which holds for any length of the samples.
+        earlier.append(place if place and ("group" in place or place["length"] == length) else None)
+    if not any(earlier):
+        return None
+    start = {"samples": 0, "seed": seed, "length": data.train_samples, SOURCES: None, EXCESS: None}
+    return {"feed": {**feed, "batches": 0, "mark": None, "loader": loader | start | {EARLIER_SOURCES: earlier}}}

@@ -122,10 +122,11 @@ def _begin_phase(
         saved = checkpointer.load_earlier_run(phase)
     # The usual seed would repeat the dropout masks of the earlier run's first steps.
     seed_new_rank(state.config.run.seed, session.data_rank, phase.step or 0)
-    if phase.continues_data:
-        state.position.load_state_dict(data_position(saved))
+    assert state.data is not None
+    if position := data_position(saved, phase, state.config.run.seed, state.data):
+        state.position.load_state_dict(position)
     name = phase.run if is_url(str(phase.run)) else short_path(Path(str(phase.run)))
-    samples = "The samples continue where it stopped." if phase.continues_data else "The samples have a new order."
+    samples = "The samples continue where it stopped." if position else "The samples have a new order."
     notify("phase", f"Starting from step {phase.step} of {name}, with its weights and optimizer state. {samples}")
 
 

@@ -36,6 +36,7 @@ from trainingkit.trainer.callbacks.dispatch import Dispatcher
 from trainingkit.trainer.checkpoint.backlog import Backlog
 from trainingkit.trainer.checkpoint.resume import StartPoint
 from trainingkit.trainer.loop.build import agree_on_muon_form, agree_on_two_rank_exchange
+from trainingkit.trainer.loop.epoch_length import follow_epoch_length
 from trainingkit.trainer.loop.guards import (
     NOT_FINITE,
     OUT_OF_MEMORY,
@@ -160,6 +161,7 @@ class Loop:
         """Set up what depends on the restored state."""
         state = self.state
         session = self.session
+        follow_epoch_length(state, session.data_ranks)
         self._load_batch_skipper()
         self._memory = MemoryAccounting(
             state.model,
@@ -236,6 +238,7 @@ class Loop:
         events = self.events
         runtime.weights.after_step(any_has_findings=result.control.findings > 0)
         state.step += 1
+        follow_epoch_length(state, self.session.data_ranks)
         state.skipped_in_a_row = 0 if result.committed else state.skipped_in_a_row + 1
         if result.committed and not result.is_hidden:
             state.skipped_means_in_a_row = 0

@@ -34,6 +34,7 @@ from trainingkit.core.units import format_seconds
 from trainingkit.data.loader import HostLoader, Loader
 from trainingkit.data.script_loaders import iter_samplers
 from trainingkit.recovery.diskspace import NotWritten
+from trainingkit.trainer.loop.epoch_length import follow_epoch_length
 from trainingkit.trainer.loop.loop import OTHER_RANK, Loop
 from trainingkit.trainer.membership import download, leaving
 from trainingkit.trainer.membership.elastic_worker import ElasticWorker
@@ -409,6 +410,7 @@ class MembershipChanges:
     def _restore_data_position(self) -> None:
         if self._pass != _Pass.NONE:
             self._state.position.move_to(self._worker.progress.position)
+            follow_epoch_length(self._state, self._loop.session.data_ranks)
 
 
 def reshard(loader: Any, session: Session) -> None:

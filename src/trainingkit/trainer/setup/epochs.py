@@ -73,6 +73,13 @@ def with_total_steps(
     return recipe.model_copy(update={"run": recipe.run.model_copy(update={"steps": steps})})
 
 
+def expected_samples(recipe: Recipe, info: DataInfo) -> int:
+    """Return the samples that a run takes at least. All hosts find the same, whatever their number."""
+    if recipe.run.epochs is not None:
+        return round(recipe.run.epochs * info.train_samples)
+    return (recipe.run.steps or 0) * recipe.samples_per_step(1)
+
+
 def _read_history(path: Path) -> list[list[Any]]:
     try:
         return [[int(step), int(size), *map(float, rest)] for step, size, *rest in json.loads(path.read_bytes())]

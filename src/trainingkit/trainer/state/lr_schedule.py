@@ -127,6 +127,12 @@ class RecipeSchedule:
         self._total, self._batch = total, batch or self._batch
         self._set_learning_rates()
 
+    def end_after(self, total: int) -> None:
+        """Stretch the schedule to end after `total` updates, because the epochs have another length than planned."""
+        self._total = total
+        self._plan_remaining_updates()
+        self._set_learning_rates()
+
     def state_dict(self) -> dict[str, Any]:
         """Return the progress and the peak rates."""
         return {"update": self._update, "peaks": self._peaks, "progress": asdict(self._progress)}
@@ -137,9 +143,13 @@ class RecipeSchedule:
         self._update = state_dict["update"]
         progress = self._progress = _SampleProgress(**state_dict["progress"])
         if progress.epochs != self._epochs:
-            samples = progress.samples + (self._total - self._update) * self._batch
-            progress.planned, progress.epochs = math.ceil(samples / progress.unit), self._epochs
+            progress.epochs = self._epochs
+            self._plan_remaining_updates()
         self._set_learning_rates()
+
+    def _plan_remaining_updates(self) -> None:
+        samples = self._progress.samples + (self._total - self._update) * self._batch
+        self._progress.planned = math.ceil(samples / self._progress.unit)
 
     def _set_learning_rates(self) -> None:
         progress = self._progress
