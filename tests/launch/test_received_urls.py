@@ -54,7 +54,7 @@ def test_suggested_options_give_the_offered_data(case):
         join(CASES[case])
     option, value = shlex.split(refusal.value.next_step.partition("with: ")[2])
     named = join(CASES[case], value if option == "--set" else f"data.path={value}")
-    assert named.data == join(CASES[case], allow_urls=True).data and URL in str(named.data)
+    assert named.data == join(CASES[case], is_trusted=True).data and URL in str(named.data)
 
 
 def test_data_option_replaces_the_offered_sources():
@@ -71,7 +71,7 @@ def test_own_data_does_not_allow_the_offered_validation_data():
 
 def test_per_host_data_is_named_in_a_trusted_network_too():
     with pytest.raises(ConfigError, match="its own data"):
-        join({"data": {"kind": "corpus", "path": URL, "per_host": True}}, allow_urls=True)
+        join({"data": {"kind": "corpus", "path": URL, "per_host": True}}, is_trusted=True)
 
 
 @pytest.mark.parametrize("own", ["s3://lender/chosen", "a.txt"])

@@ -13,6 +13,7 @@ from trainingkit.cli.recipe_options import path_overrides
 from trainingkit.config.recipe import load_recipe, source_overrides
 from trainingkit.core.errors import ConfigError, DataError
 from trainingkit.launch.hosts.offer import Offer, local_recipe, local_run_folder, shared_table
+from trainingkit.launch.hosts.received_paths import input_digests
 from trainingkit.tasks import encoding, opening
 from trainingkit.tasks.chat_template import ChatTemplate
 from trainingkit.trainer.session.agreement import settings_fingerprint
@@ -98,7 +99,7 @@ def test_joining_host_resolves_or_overrides_multiple_data_files(models, tmp_path
     first = load_recipe(
         "finetune", source_overrides("finetune", model=str(models["decoder"]), data=["a.jsonl", "b.jsonl"])
     )
-    offer = Offer(shared_table(first), "job", "1", resuming=False)
+    offer = Offer(shared_table(first), "job", "1", resuming=False, digests=input_digests(shared_table(first)))
     monkeypatch.chdir(tmp_path / "second")
     for given, names in ((None, "ab"), (["x.jsonl", "y.jsonl"], "xy")):
         recipe = local_recipe(

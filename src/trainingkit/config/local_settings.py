@@ -130,15 +130,16 @@ def input_paths(table: Mapping[str, Any]) -> dict[str, Path]:
 
     The items of a list have keys such as `data.extra_paths[0]` and `data.sources[0].path`.
     """
-    return {key: Path(name) for key, name in _input_names(table).items() if Path(name).is_absolute()}
+    return {key: Path(name) for key, name in input_names(table).items() if Path(name).is_absolute()}
 
 
 def input_urls(table: Mapping[str, Any]) -> dict[str, str]:
     """Return the URLs among a resolved recipe's inputs, keyed as in `input_paths`."""
-    return {key: name for key, name in _input_names(table).items() if is_url(name)}
+    return {key: name for key, name in input_names(table).items() if is_url(name)}
 
 
-def _input_names(table: Mapping[str, Any]) -> dict[str, str]:
+def input_names(table: Mapping[str, Any]) -> dict[str, str]:
+    """Return the text of every setting that can name an input, keyed as in `input_paths`."""
     settings, paths = flatten(table), {}
     for key in PATH_KEYS:
         value = settings.get(key)

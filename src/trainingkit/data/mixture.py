@@ -71,7 +71,7 @@ class SourceOrder(Protocol):
     """The order of one source of a mixture. Positions count that source's samples in this run.
 
     A sample's *lane* is a number in [0, 1). The lanes of an open shard are an interval, and all lanes are equally
-    frequent. A *place* is a JSON table with at least the source's `seed` and `length`, and its `position` in all phases.
+    frequent. A *place* is a JSON table with at least the source's `seed` and `length`, and its overall `position`.
     """
 
     def locate(self, start: int, count: int) -> tuple[np.ndarray, np.ndarray]:

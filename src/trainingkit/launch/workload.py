@@ -26,6 +26,7 @@ from trainingkit.launch.hosts.offer import (
     serve_inputs,
     shared_table,
 )
+from trainingkit.launch.hosts.received_paths import input_digests
 from trainingkit.launch.phases.tokenizer import pack_tokenizer
 from trainingkit.launch.sharing.shared_data import SharedData
 from trainingkit.launch.workers.fork_server import WORKER_MODULE
@@ -134,7 +135,8 @@ class RecipeWorkload(Workload):
 
     def describe(self, offer: Offer) -> Offer:
         """Return `offer` with the recipe."""
-        return replace(offer, recipe=shared_table(self.recipe), tokenizer=pack_tokenizer(self.recipe))
+        table = shared_table(self.recipe)
+        return replace(offer, recipe=table, tokenizer=pack_tokenizer(self.recipe), digests=input_digests(table))
 
     def update_offer(self, offer: Offer, run: RunFolder) -> Offer:
         """Return `offer` with the chosen layout. The workers store it before they report themselves as members."""

@@ -207,6 +207,9 @@ def _check_index(folder: Path) -> None:
     except (OSError, ValueError, KeyError, TypeError, AttributeError) as error:
         problem = "a git-lfs pointer" if is_lfs_pointer_file(folder / WEIGHTS_INDEX) else "not a list of weights"
         raise _incomplete_error(folder / WEIGHTS_INDEX, problem) from error
+    # A received model must not make this host train on its other weights.
+    if outside := [name for name in names if ".." in Path(name).parts or Path(name).is_absolute()]:
+        raise _incomplete_error(folder / WEIGHTS_INDEX, f"files outside the model's folder: {format_names(outside, 3)}")
     missing = [name for name in names if not (folder / name).is_file()]
     if missing:
         problem = f"{len(missing)} of {len(names)} files of weights are missing: {format_names(missing, 3)}"

@@ -147,6 +147,6 @@ class ShardedWindows:
             return
         self._has_warned = True
         print_line(
-            f"Warning: {self.shards.describe(shard)} has {filled:.0%} of the tokens that its size suggests. Its samples "
-            "are padded, which wastes time. Give each kind of text its own source."
+            f"Warning: {self.shards.describe(shard)} has {filled:.0%} of the tokens that its size suggests. "
+            "Its samples are padded, which wastes time. Give each kind of text its own source."
         )

@@ -1,7 +1,7 @@
 """The recipe and inputs that the first host offers, and how `join` adapts them to its own host.
 
-A received recipe is not trusted. It cannot choose where this host writes. Without permission, it cannot run code or
-read a bucket.
+A received recipe is not trusted. It cannot choose where this host writes. Without permission, it cannot run code, or
+read a bucket or this host's other files.
 """
 
 from __future__ import annotations
@@ -41,6 +41,7 @@ from trainingkit.core.section import check
 from trainingkit.launch.checks import folder_taken, has_snapshots
 from trainingkit.launch.hosts.host_record import ScriptLayout
 from trainingkit.launch.hosts.invitations import InviteOptions
+from trainingkit.launch.hosts.received_paths import may_read, refuse_other_paths
 from trainingkit.launch.hosts.received_urls import foreign_urls, refuse_urls, require_own_data
 from trainingkit.launch.hosts.software import digest_source, find_releases
 from trainingkit.launch.phases.tokenizer import unpack_tokenizer
@@ -138,6 +139,7 @@ class Offer:
         shared: The `--share` paths of `launch`, and whether each is a folder.
         exchange: How the hosts of such a job exchange what the script writes there.
         tokenizer: The tokenizer that a phase has inherited, from `pack_tokenizer`.
+        digests: Those of the recipe's local inputs, from `input_digests`.
         releases, source: The first host's versions of the packages that recipes use, and of TrainingKit's source.
     """
 
@@ -163,6 +165,7 @@ class Offer:
     shared: dict[str, bool] = field(default_factory=dict)
     exchange: ExchangeOffer | None = None
     tokenizer: str = ""
+    digests: dict[str, str] = field(default_factory=dict)
     releases: dict[str, str] = field(default_factory=find_releases)
     source: str = field(default_factory=digest_source)
 
@@ -199,17 +202,17 @@ def local_recipe(
     overrides: Sequence[str],
     *,
     allow_code: bool,
-    allow_urls: bool = False,
+    is_trusted: bool = False,
     download: Download | None = None,
 ) -> Recipe:
     """Adapt the offered recipe to this host. A resumed run keeps this host's paths, resources and trackers.
 
     Args:
-        allow_urls: Whether to read URLs that this host's user has not named.
+        is_trusted: Whether to read URLs and files that this host's user has not named.
         download: Called for the inputs that this host lacks, if the offer shares them.
 
     Raises:
-        ConfigError: If the recipe names code or a URL that is not allowed, or an input is missing on this host.
+        ConfigError: If the recipe names code, a URL or a file that is not allowed, or an input is missing on this host.
         RunFolderError: If `run` holds a different run.
     """
     if not allow_code:
@@ -225,7 +228,7 @@ def local_recipe(
     previous = input_paths(stored)
     table = without_replaced_data(table, explicit)
     per_host = bool(flatten(table).get("data.per_host"))
-    located, missing = locate_inputs(table, explicit, previous)
+    located, missing = locate_inputs(table, explicit, previous, None if is_trusted else offer.digests)
     if download is not None:
         missing |= shared_model_urls(offer, explicit)
     kept = _kept_remote_inputs(table, explicit, stored)
@@ -248,8 +251,10 @@ def local_recipe(
     urls = foreign_urls(table, explicit, input_urls(stored))
     if per_host:
         require_own_data(urls)
-    if not allow_urls:
+    if not is_trusted:
         refuse_urls(urls, table)
+        allowed = {str(path) for path in (*located.values(), *previous.values())}
+        refuse_other_paths(check(Recipe, table, options=True).model_dump(mode="json"), explicit, allowed)
     recipe = resolve_recipe(check(Recipe, table, options=True))
     if resumed:
         _check_same_run(check(Recipe, stored), recipe, run)
@@ -282,17 +287,20 @@ def _kept_remote_inputs(
 
 
 def locate_inputs(
-    table: Mapping[str, Any], explicit: Container[str], previous: Mapping[str, Path]
+    table: Mapping[str, Any], explicit: Container[str], previous: Mapping[str, Path], digests: Mapping[str, str] | None
 ) -> tuple[dict[str, Path], dict[str, Path]]:
     """Return the paths of a recipe's inputs that this host has, and the first host's paths of those that it lacks.
 
     Args:
         explicit: The settings that the user has given, which are omitted.
         previous: The paths that this host has used before.
+        digests: Those of the offer, or None if the first host may choose any path.
     """
     per_host = bool(flatten(table).get("data.per_host"))
     inputs = {key: path for key, path in input_paths(table).items() if setting_of(key) not in explicit}
-    found = {key: _locate_input(key, path, previous.get(key), per_host=per_host) for key, path in inputs.items()}
+    found = {
+        key: _locate_input(key, path, previous.get(key), digests, per_host=per_host) for key, path in inputs.items()
+    }
     located = {key: path for key, path in found.items() if path is not None}
     return located, {key: path for key, path in inputs.items() if key not in located}
 
@@ -312,13 +320,18 @@ def _refuse_code(table: Mapping[str, Any]) -> None:
         )
 
 
-def _locate_input(key: str, path: Path, previous: Path | None, *, per_host: bool) -> Path | None:
+def _locate_input(
+    key: str, path: Path, previous: Path | None, digests: Mapping[str, str] | None, *, per_host: bool
+) -> Path | None:
     """Look for an input file at its previous path on this host, in the current folder, or at the first host's path."""
     if previous is not None and input_exists(previous):
         return previous
     # Per-host data is not compared with the first host's, so the first host must not choose it from the whole disk.
     at_same_path = not (per_host and key.startswith("data.")) and input_exists(path)
-    return find_moved(path, [Path.cwd()]) or (path if at_same_path else None)
+    for candidate in dict.fromkeys([find_moved(path, [Path.cwd()]), path if at_same_path else None]):
+        if candidate is not None and (digests is None or may_read(key, candidate, digests.get(key))):
+            return candidate
+    return None
 
 
 def _missing_input(key: str, path: Path, *, can_share: bool) -> ConfigError:
@@ -329,7 +342,7 @@ def _missing_input(key: str, path: Path, *, can_share: bool) -> ConfigError:
     return ConfigError(
         f"Cannot find {path.name!r} on this host.",
         field=key,
-        found=f"nothing in {Path.cwd()}; the first host reads {str(path)!r}",
+        found=f"no copy in {Path.cwd()}; the first host reads {str(path)!r}",
         next_step=advice,
     )
 

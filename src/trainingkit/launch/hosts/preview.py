@@ -55,7 +55,7 @@ def preview_run(target: Address | InviteOptions, overrides: Sequence[str], *, ma
         preview = access.preview()
         offer = access.with_reachable_data(preview.offer)
         if offer.script is None:
-            rows = dict(_describe_recipe(offer, overrides, max_bytes))
+            rows = dict(_describe_recipe(offer, overrides, max_bytes, is_trusted=not isinstance(target, InviteOptions)))
         else:
             print_line(describe_script(offer.script))
             rows = dict(_fetch_code(offer, max_bytes))
@@ -100,11 +100,13 @@ def _print_rows(preview: Preview, rows: dict[str, str]) -> None:
     print_line("\n".join(printable(line).replace("\n", "\\n") for line in lines))
 
 
-def _describe_recipe(offer: Offer, overrides: Sequence[str], max_bytes: int) -> Iterator[tuple[str, str]]:
+def _describe_recipe(
+    offer: Offer, overrides: Sequence[str], max_bytes: int, *, is_trusted: bool = False
+) -> Iterator[tuple[str, str]]:
     """Yield the rows about a recipe's downloads and code."""
     explicit = flatten(toml.apply_overrides({}, overrides))
     table = without_replaced_data(offer.recipe, explicit)
-    located, missing = locate_inputs(table, explicit, {})
+    located, missing = locate_inputs(table, explicit, {}, None if is_trusted else offer.digests)
     missing |= shared_model_urls(offer, explicit)
     urls = foreign_urls(table, {*explicit, *missing}, {})
     downloads = []

@@ -79,6 +79,7 @@ from trainingkit.launch.hosts.offer import (
 )
 from trainingkit.launch.hosts.open_run import SEARCH_S, check_open_run, open_offer, train_open, with_majority_rule
 from trainingkit.launch.hosts.own_relay import join_through_own_relay
+from trainingkit.launch.hosts.received_paths import input_digests
 from trainingkit.launch.hosts.reconnect import with_earlier_invitation
 from trainingkit.launch.hosts.retry import NO_CONTACT_S, Countdown, JoinRetry, is_network_failure
 from trainingkit.launch.phases.tokenizer import pack_tokenizer
@@ -303,6 +304,8 @@ class _FirstHost(HostRole):
         )
         shared = serve_inputs(inputs_to_share(recipe, options.invite), access.lobby.address.host, stack, read_files)
         offer = replace(offer, data=shared, tokenizer=pack_tokenizer(recipe))
+        if access.invited:
+            offer = replace(offer, digests=input_digests(offer.recipe))
         if resuming and access.invited and recipe.parallel.spreads:
             offer = with_requirements(offer, run, options.count, is_waiting=wait.is_active)
             offer = replace(offer, fingerprint=host_fingerprint(recipe, info))
@@ -484,11 +487,11 @@ class _JoiningHost(JobMember):
             verdict = job.train(script, lobby.wait_for_start(), offer, access, exchange)
         return Meeting(job.run, access, script.config, verdict, is_reported=True)
 
-    def _local_recipe(self, offer: Offer, run: RunFolder) -> Recipe:
+    def _local_recipe(self, offer: Offer, run: RunFolder, *, is_own: bool = False) -> Recipe:
         # In a trusted network, the hosts are the user's own.
-        allow_urls = self._invite is None
+        is_trusted = is_own or self._invite is None
         recipe = local_recipe(
-            offer, run, self._overrides, allow_code=self._allow_code, allow_urls=allow_urls, download=self._download
+            offer, run, self._overrides, allow_code=self._allow_code, is_trusted=is_trusted, download=self._download
         )
         return with_host_workers(recipe, self._overrides, keep="workers" in recipe.model_fields_set)
 
@@ -496,7 +499,7 @@ class _JoiningHost(JobMember):
         record = ScriptRecord.read(run)
         if record is None:
             offer = replace(open_offer(run, resuming=True), recipe=shared_table(load_run_recipe(run)))
-            return RecipeWorkload(self._local_recipe(offer, run))
+            return RecipeWorkload(self._local_recipe(offer, run, is_own=True))
         folder = run.work / record.received.subfolder if record.received else None
         script = ScriptWorkload(record.with_overrides(link_local_inputs(run, self._overrides, folder)))
         script.require_consent(allow_code=self._allow_code)
