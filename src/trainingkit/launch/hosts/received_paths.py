@@ -57,7 +57,8 @@ def refuse_other_paths(table: Mapping[str, Any], explicit: Container[str], allow
         is_local = input_exists(path) or glob.has_magic(name)
         if is_local and not may_read(key, path, None):
             raise _foreign_path_error(setting, name)
-        if not is_local and hub.is_hub_name(name) and not hub.is_commit(_revision_of(table, key)):
+        # A name without an owner is a keyword, such as "chatml", or a public repository.
+        if not is_local and "/" in name and hub.is_hub_name(name) and not hub.is_commit(_revision_of(table, key)):
             raise _foreign_path_error(setting, name)
 
     data = table.get("data", {})

@@ -224,6 +224,7 @@ class Progress(Callback):
         if self._is_quiet and "log_every" not in kit.config.run.model_fields_set:
             return
         if self._display is not None:
+            self._display.set_total(kit.config.run.steps)  # The epochs of streamed text change it.
             stall_s, sent = metrics.phases.get("stall", 0.0), metrics.wire_bytes
             figures = (metrics.step, metrics.loss, metrics.tokens, metrics.seconds, stall_s, sent, self._plain_bytes)
             self._display.step(
@@ -267,6 +268,10 @@ class LineProgress:
         self._start_step = start_step
         self._first_step_done_s = self._printed_s = self._started_s
         self._pending: StepSummary | None = None
+
+    def set_total(self, total: int | None) -> None:
+        """Change the number of steps in the run."""
+        self._total = total
 
     def step(self, summary: StepSummary) -> None:
         """Add a step. Print a line for the first one, every `every`-th one, the last one, and after a silence."""
@@ -346,6 +351,10 @@ class BarProgress:
         console = self._bar.console
         console.push_render_hook(SynchronizedFrames())
 
+    def set_total(self, total: int | None) -> None:
+        """Change the number of steps in the run."""
+        self._bar.tasks[0].total = total
+
     def step(self, summary: StepSummary) -> None:
         """Advance to the step."""
         self._last.append(summary)
@@ -385,6 +394,11 @@ class SummaryBar(BarProgress):
         self._summary = summary
         self._log = log
         super().__init__(total, start_step=start_step)
+
+    def set_total(self, total: int | None) -> None:
+        """Change the number of steps in the run."""
+        super().set_total(total)
+        self._log.set_total(total)
 
     def step(self, summary: StepSummary) -> None:
         """Advance to the step."""
