@@ -53,7 +53,7 @@ def tokens_in_corpus_order(windows, indices):
 def epoch_tokens(source):
     """Return the tokens that a run of one epoch reads, in the order that they have in the corpus."""
     order = sample_order(source, 0).expecting(len(source), 0)
-    length = len(source) + (order.excess(10 * len(source), 1) or 0)
+    length = len(source) + (order.excess(3 * len(source), 1) or 0)
     indices = order.indices(0, length)
     windows = source.sources[0]
     return (

@@ -6,6 +6,7 @@ import abc
 import contextlib
 import tempfile
 from dataclasses import replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -136,7 +137,11 @@ class RecipeWorkload(Workload):
     def describe(self, offer: Offer) -> Offer:
         """Return `offer` with the recipe."""
         table = shared_table(self.recipe)
-        return replace(offer, recipe=table, tokenizer=pack_tokenizer(self.recipe), digests=input_digests(table))
+        return replace(offer, recipe=table, tokenizer=pack_tokenizer(self.recipe), digests=self._digests)
+
+    @cached_property
+    def _digests(self) -> dict[str, str]:
+        return input_digests(shared_table(self.recipe))
 
     def update_offer(self, offer: Offer, run: RunFolder) -> Offer:
         """Return `offer` with the chosen layout. The workers store it before they report themselves as members."""

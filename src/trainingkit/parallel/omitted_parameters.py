@@ -47,7 +47,9 @@ def mark_omitted_parameters(model: nn.Module, plan: Mapping[str, str], run: Call
         forward_hooks(exits, graph.cut_exit),
     ):
         loss = run()
-        owners = {parameter: module for module in modules.values() for parameter in module.parameters(recurse=False)}
+        owners: dict[Tensor, nn.Module] = {
+            parameter: module for module in modules.values() for parameter in module.parameters(recurse=False)
+        }
     whole = graph_leaves(loss, *graph.whole_inputs)
     # A mark covers all of a module's own parameters.
     whole_modules = {owners.get(leaf) for leaf in whole}

@@ -44,6 +44,8 @@ class WindowedShards(Protocol):
 
     def count_windows(self, shard: int) -> int: ...  # noqa: D102
 
+    def count_later(self, shard: int) -> None: ...  # noqa: D102
+
     def indices(self, shard: int, windows: np.ndarray, *, is_counted: bool) -> np.ndarray: ...  # noqa: D102
 
     def request(self, shard: int, epoch: int) -> None: ...  # noqa: D102
@@ -244,7 +246,8 @@ class ShardOrder:
             group = self._counted(group.number + 1, group.stop)
         self.anchor = group.number, group.start
         if position - group.start >= READ_AHEAD_FROM * (group.stop - group.start):
-            self._request(group.number + 1, (0.0, 1.0))  # A rank without samples needs the counts too.
+            for shard in self._estimates.group(group.number + 1).shards:  # A rank without samples needs counts too.
+                self.windows.count_later(shard)
         return group
 
     def _before(self, group: _Group) -> _Group:
@@ -254,8 +257,9 @@ class ShardOrder:
         return earlier._replace(start=group.start - sum(earlier.quotas))
 
     def _counted(self, number: int, start: int) -> _Group:
-        self._request(number, (0.0, 1.0))
         group = self._estimates.group(number)
+        for shard in group.shards:
+            self.windows.count_later(shard)
         return group._replace(quotas=[self.windows.count_windows(shard) for shard in group.shards], start=start)
 
     def _request(self, number: int, lanes: tuple[float, float]) -> None:

@@ -106,6 +106,11 @@ class ShardedWindows:
             self._counts[shard] = -(-tokens // self.seq_len)
         return int(self._counts[shard])
 
+    def count_later(self, shard: int) -> None:
+        """Start to prepare a shard, unless it has been counted."""
+        if self._counts[shard] < 0:
+            self._request_once(shard, 0)
+
     def request(self, shard: int, epoch: int) -> None:
         """Start to prepare a shard, once in each epoch."""
         self._request_once(shard, epoch)

@@ -82,7 +82,7 @@ class _FilteredSource:
         is_copy = self.find_copies(window)
         if not is_copy.any():
             return window
-        padding = (0, np.count_nonzero(is_copy))
+        padding = (0, int(is_copy.sum()))
         return {
             "input_ids": np.pad(window["input_ids"][~is_copy], padding, constant_values=self.separator_id),
             "labels": np.pad(window["labels"][~is_copy], padding, constant_values=IGNORED),
