@@ -50,7 +50,8 @@ def test_shares_hold_across_a_join_and_a_resume(hosts, bucket, tmp_path, monkeyp
     section = load_run_recipe(hosts.run(0)).data_section()
     source = section.open().train
     assert source.is_streamed == [True, False, False] and steps * BATCH > 10_000
-    rows = np.stack([source.sample(int(i))["input_ids"] for i in sample_order(source, 0).indices(0, steps * BATCH)])
+    order = sample_order(source, 0).expecting(100000 * BATCH, 0)
+    rows = np.stack([source.sample(int(i))["input_ids"] for i in order.indices(0, steps * BATCH)])
     # The model has counted the samples that it was trained on.
     expected = expected_seen(torch.from_numpy(rows).split(BATCH))
     torch.testing.assert_close(weights["seen"], expected, rtol=0, atol=LR / BATCH / 8)
