@@ -9,6 +9,7 @@ import pytest
 from transformers import AutoModelForCausalLM
 
 from support.documents import loss_of_separate_documents
+from support.promises import saved_step
 from support.streamed_corpora import SHARD_BYTES, as_jsonl, documents, use_small_shards
 from trainingkit.config.recipe import load_run_recipe
 from trainingkit.core.records import EvalRecord, StepRecord, read_records
@@ -81,9 +82,9 @@ def test_one_epoch_of_a_stream_trains_on_all_its_text_also_across_a_resume(comma
     assert steps[max(steps) - 1][1] > steps[max(steps)][1] > 0
 
     resumed_step = 2 * math.ceil(len(source) / 32)  # The estimated epoch ends before it.
-    assert command("recover", "run", "--to-step", resumed_step).code == 0
+    assert command("recover", "run", "--to-step", resumed_step).code == 0 and saved_step(run) == resumed_step
     ended = command("resume", "run")
-    assert ended.code == 0 and f"{resumed_step}." in ended.stdout, ended.stderr
+    assert ended.code == 0 and saved_step(run) == max(steps), ended.stderr
     assert read_steps() == steps
 
 

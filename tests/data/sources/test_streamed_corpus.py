@@ -115,6 +115,7 @@ def rows_of(loader, steps):
     return [tuple(row) for _ in range(steps) for row in next(loader)["labels"].tolist()]
 
 
+@pytest.mark.long
 def test_a_resume_continues_a_counted_epoch_without_reading_the_earlier_shards(tmp_path, cache):
     settings = corpus_at(write_unequal_shards(tmp_path / "corpus", 60), seq_len=256)
 
@@ -142,6 +143,7 @@ def test_a_resume_continues_a_counted_epoch_without_reading_the_earlier_shards(t
     assert prepared_shards() <= 2 * 16
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize(("stream", "seq_len"), [("off", 128), ("on", 128), ("on", 256)])
 def test_a_phase_with_other_weights_repeats_no_text(tmp_path, stream, seq_len):
     folders = [write_shards(tmp_path / "web", 16), tmp_path / "code"]

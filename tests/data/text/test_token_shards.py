@@ -119,6 +119,7 @@ def test_shards_without_a_tokenizer_are_refused_with_the_remedy(folder, tokenize
         CorpusData(path=str(folder)).open()
 
 
+@pytest.mark.long_variants
 @pytest.mark.parametrize("stream", ["on", "off"])
 @pytest.mark.parametrize("is_mixed", [False, True])
 def test_copies_of_the_validation_text_are_removed_from_token_shards(folder, tokenizers, stream, is_mixed):
