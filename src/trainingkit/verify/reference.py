@@ -21,6 +21,7 @@ from trainingkit.config.recipe import Recipe
 from trainingkit.core.errors import TrainingKitError
 from trainingkit.data.batch import Batch, gather
 from trainingkit.data.mixture import sample_order
+from trainingkit.models.experts.load import ExpertLoad, expert_loads
 from trainingkit.models.quantization import round_to_4bit
 from trainingkit.trainer.loss import find_loss, loss_weight
 from trainingkit.trainer.setup.epochs import expected_samples
@@ -91,6 +92,8 @@ class Reference:
         self.parameters = {name: each for name, each in self.model.named_parameters() if each.requires_grad}
         self._optimizer = recipe.optimizer_section().build(self.model)
         self._buffers = self._copy_buffers()
+        self._loads = expert_loads(self.model)
+        self._counts: dict[ExpertLoad, torch.Tensor] = {}
         self.batch_statistic: str | None = None
         if any(isinstance(module, BatchNorm) and module.training for module in self.model.modules()):
             self.batch_statistic = "Batch normalization"
@@ -118,6 +121,8 @@ class Reference:
         self.restore_buffers()
         self.model.zero_grad()
         loss_sum = weight_sum = 0.0
+        for load in self._loads:
+            load.begin()
         for batch in batches:
             loss = self.loss(batch)
             weight = loss_weight(loss, batch) if len(batches) > 1 else 1.0
@@ -126,6 +131,8 @@ class Reference:
                     (loss * weight).backward()
                 loss_sum += loss.item() * weight
                 weight_sum += weight
+        counts = {load: load.end().double() for load in self._loads}
+        self._counts = self._counts or counts  # A step's later calls only measure rounding noise.
         sums = {name: each.grad for name, each in self.parameters.items() if each.grad is not None}
         self.model.zero_grad()
         return loss_sum / (weight_sum or 1.0), {name: each.to_dense().div_(weight_sum) for name, each in sums.items()}
@@ -135,6 +142,9 @@ class Reference:
         for name, parameter in self.parameters.items():
             parameter.grad = torch.empty_like(parameter).copy_(gradients[name]) if name in gradients else None
         self._optimizer.step()
+        for load, counts in self._counts.items():
+            load.apply(counts)
+        self._counts = {}
         self.model.zero_grad()
         self._buffers = self._copy_buffers()
 
