@@ -107,6 +107,23 @@ def test_resnet_has_the_requested_size_and_images_are_flipped_only_on_request(co
         assert transformers.ResNetModel(config).num_parameters() == pytest.approx(2e6, rel=0.1)
 
 
+def test_images_get_muon_unless_the_recipe_chooses_adamw():
+    settings = ["data.path=pictures", "model.path=vit.json", "batch.global=128"]
+    assert load_recipe("pretrain", settings).optimizer["kind"] == "muon"
+    chosen = load_recipe("pretrain", [*settings, "optimizer.kind=adamw"]).optimizer
+    assert (chosen["kind"], chosen["lr"]) == ("adamw", 1e-3)
+
+
+def test_encoder_gets_a_lower_adamw_rate_than_a_decoder_of_its_width():
+    Path("llama.json").write_text(json.dumps({"model_type": "llama", "vocab_size": 280} | SHAPE))
+    encoder, decoder = (
+        load_recipe("pretrain", ["data.path=corpus.txt", f"model.path={model}", "run.steps=100"]).optimizer
+        for model in ("bert.json", "llama.json")
+    )
+    assert encoder["muon_lr"] == decoder["muon_lr"]
+    assert encoder["lr"] < decoder["lr"] / 2
+
+
 def test_images_of_mixed_sizes_get_the_median_size():
     for number, path in enumerate(sorted(Path("pictures").glob("*/*.png"))):
         Image.new("RGB", (20 + 2 * number, 200)).save(path)

@@ -140,7 +140,7 @@ def expand_pretrain(table: toml.Table, run: RunFolder | None = None) -> toml.Tab
     plan = _plan(given, target, config, parameters, 2 * pairs.train_samples, 2 * validation)
     own |= {"model": model, "data": given.data | data.model_dump(exclude_unset=True, exclude_none=True)}
     base = {"model": {"kind": "hf"}, "data": {"kind": "corpus"}, "eval": _evaluation(plan)}
-    expanded = toml.overlay(toml.overlay(base, plan.tables()), own)
+    expanded = toml.overlay(toml.overlay(base, plan.tables(is_decoder=family != "encoder")), own)
     expanded["batch"]["global"] = plan.global_batch  # `batch.size` limits micro-batches, and leaves the budget alone.
     return expanded
 

@@ -1,8 +1,7 @@
 """Derive the settings of `train pretrain` for a folder of labeled images.
 
 Without `--model`, the model is a ResNet with two basic blocks per stage, as in ResNet-18. A given configuration is
-adapted to the images' channels and size. The rates follow DeiT (Touvron et al., "Training data-efficient image
-transformers", 2021) and "ResNet strikes back" (Wightman et al., 2021), with the square-root rule for the batch size.
+adapted to the images' channels and size. The optimizer is Muon, with the rates of `sizing`.
 """
 
 from __future__ import annotations
@@ -14,6 +13,7 @@ import statistics
 from collections.abc import Mapping
 from typing import Any
 
+from trainingkit.config import sizing
 from trainingkit.config.schema import Recipe
 from trainingkit.core import toml
 from trainingkit.core.datainfo import DataInfo
@@ -48,6 +48,8 @@ MIN_PATCHES_PER_SIDE = 4
 MAX_EVALUATIONS = 10
 MAX_EVAL_SAMPLES = 2048
 WARMUP_SHARE = 0.05
+USUAL_WIDTH = 768
+"""Stands in for the width of a model whose configuration names none."""
 
 
 def holds_images(path: object) -> bool:
@@ -87,7 +89,7 @@ def expand_for_images(own: toml.Table, given: Recipe, config: dict[str, Any] | N
     derived = {
         "model": {"kind": "hf", "from_scratch": True},
         "run": {} if given.run.steps else {"epochs": EPOCHS},
-        "optimizer": {"kind": "adamw", "lr": _learning_rate(fitted, batch), "weight_decay": 0.05},
+        "optimizer": _optimizer(given, own, fitted, batch, steps),
         "schedule": {
             "kind": "wsd",
             "warmup_steps": math.ceil(WARMUP_SHARE * steps),
@@ -180,7 +182,20 @@ def _batch_size(info: DataInfo) -> int:
     return 2 ** round(math.log2(wanted))
 
 
-def _learning_rate(config: Mapping[str, Any], batch: int) -> float:
+def _optimizer(given: Recipe, own: toml.Table, config: Mapping[str, Any], batch: int, steps: int) -> dict[str, Any]:
+    if "kind" in own.get("optimizer", {}) and given.optimizer["kind"] == "adamw":
+        return {"kind": "adamw", "lr": _adamw_rate(config, batch), "weight_decay": 0.05}
+    settings = sizing.muon_settings(sizing.model_width(config, USUAL_WIDTH), steps, is_decoder=False)
+    # Three iterations suffice for a narrow language model, but a ViT of that width learns more slowly with them.
+    return settings | {"ns_steps": 5}
+
+
+def _adamw_rate(config: Mapping[str, Any], batch: int) -> float:
+    """Return the rate for a recipe that chooses AdamW, by the square-root rule for the batch size.
+
+    It follows DeiT (Touvron et al., "Training data-efficient image transformers", 2021) and "ResNet strikes back"
+    (Wightman et al., 2021).
+    """
     rate = 2e-3
     width = config.get("hidden_size")
     if "num_attention_heads" in config and isinstance(width, int):

@@ -21,6 +21,9 @@ RESERVING_CONTEXTS = frozenset(2**power + 2 for power in range(4, 16))
 
 _BASE_SIZE, _BASE_WIDTH, _BASE_TOKENS, _BASE_STEPS = 1e6, 128, 1e6, 200
 """The scale at which the constants of the power laws below were tuned."""
+_ENCODER_RATE_SHARE = 0.2
+"""Masked language models and image classifiers take this share of a decoder's rate for AdamW. At the sizes of BERT-base
+and ViT-B, that gives rates of the order of their papers'."""
 _BYTES_PER_VOCABULARY_ENTRY = 250
 _MAX_BATCH_TOKENS = 1 << 22
 _MIN_BATCH_TOKENS_PER_WIDTH = 16
@@ -112,7 +115,7 @@ class TrainingPlan:
         """The number of tokens in the whole run."""
         return self.steps * self.global_batch * self.seq_len
 
-    def tables(self) -> dict[str, dict[str, Any]]:
+    def tables(self, *, is_decoder: bool = True) -> dict[str, dict[str, Any]]:
         """Return the plan as recipe settings, by section."""
         warmup = math.ceil(0.02 * self.steps)  # A number of steps, unlike a share, stays when the run is extended.
         return {
@@ -120,28 +123,38 @@ class TrainingPlan:
             "data": {"seq_len": self.seq_len},
             "batch": {"global": self.global_batch},
             "run": {"steps": self.steps},
-            "optimizer": self._optimizer(),
+            "optimizer": muon_settings(self.width, self.steps, is_decoder=is_decoder),
             "schedule": {"kind": "wsd", "warmup_steps": warmup, "decay_share": 0.5, "decay": "linear", "final": 0.0},
         }
 
-    def _optimizer(self) -> dict[str, Any]:
-        """Give longer runs lower rates and more momentum.
 
-        Muon's update has the same spectral norm at any width, so its rate ignores the width. For AdamW, muP keeps an
-        embedding's rate constant and divides a head's by the width. A tied embedding gets the geometric mean.
-        """
-        length = max(1.0, self.steps / _BASE_STEPS)
-        rate, momentum = 0.02 * length**-0.3, round(min(0.95, 1 - 0.2 / math.sqrt(length)), 2)
-        return {
-            "kind": "muon",
-            "muon_lr": float(f"{rate:.2g}"),
-            "lr": float(f"{rate * math.sqrt(_BASE_WIDTH / self.width):.2g}"),
-            "momentum": momentum,
-            "beta1": min(momentum, 0.9),
-            "ns_polynomials": "polar_express",
-            # A wider matrix has smaller normalized singular values, which take more iterations to reach 1.
-            "ns_steps": 3 if self.width <= 256 else 4 if self.width <= 512 else 5,
-        }
+def muon_settings(width: int, steps: int, *, is_decoder: bool) -> dict[str, Any]:
+    """Return the [optimizer] table for a new model. Longer runs get lower rates and more momentum.
+
+    Muon's update has the same spectral norm at any width, so its rate ignores the width. For AdamW, muP keeps an
+    embedding's rate constant and divides a head's by the width. Both get the geometric mean, since they may be tied.
+    """
+    length = max(1.0, steps / _BASE_STEPS)
+    rate = 0.02 * length**-0.3
+    adamw_rate = rate * math.sqrt(_BASE_WIDTH / width)
+    if not is_decoder:
+        adamw_rate *= _ENCODER_RATE_SHARE
+    momentum = round(min(0.95, 1 - 0.2 / math.sqrt(length)), 2)
+    return {
+        "kind": "muon",
+        "muon_lr": float(f"{rate:.2g}"),
+        "lr": float(f"{adamw_rate:.2g}"),
+        "momentum": momentum,
+        "beta1": min(momentum, 0.9),
+        "ns_polynomials": "polar_express",
+        # A wider matrix has smaller normalized singular values, which take more iterations to reach 1.
+        "ns_steps": 3 if width <= 256 else 4 if width <= 512 else 5,
+    }
+
+
+def model_width(config: Mapping[str, Any], default: int) -> int:
+    """Return a model's hidden size, or that of its widest stage, or `default` if the configuration names neither."""
+    return _first_positive(config, "hidden_size", "n_embd", "d_model") or max(config.get("hidden_sizes") or [default])
 
 
 def plan_training(
@@ -156,7 +169,7 @@ def plan_training(
     """
     config = config.get("text_config") or config
     usual_width = round(_BASE_WIDTH * (parameters / _BASE_SIZE) ** 0.38)
-    width = _first_positive(config, "hidden_size", "n_embd", "d_model") or usual_width
+    width = model_width(config, usual_width)
     if seq_len is None:
         positions = _first_positive(config, "max_position_embeddings", "n_positions", "max_seq_len")
         if positions is not None and positions in RESERVING_CONTEXTS:

@@ -72,7 +72,7 @@ def test_statistics_equal_those_of_one_process(pool: Pool, tmp_path: Path, layou
     shape = {"layer_type": "basic", "embedding_size": 8, "hidden_sizes": [8, 8, 8, 8], "depths": [1, 1, 1, 1]}
     (tmp_path / "resnet.json").write_text(json.dumps({"model_type": "resnet"} | shape))
     common = [*FIXED, f"data.path={write_images(tmp_path / 'images', 64, 16)}", f"model.path={tmp_path}/resnet.json"]
-    common += ["run.steps=3", "batch.global=16", "optimizer.lr=1e-9", "sync.codec=none"]
+    common += ["run.steps=3", "batch.global=16", "optimizer.lr=1e-9", "optimizer.muon_lr=1e-9", "sync.codec=none"]
     (expected,) = pool.run(stem_statistics, 1, [*common, f"run.folder={tmp_path / 'alone'}"])
     found = pool.run(stem_statistics, 2, [*common, *layout.split(), f"run.folder={tmp_path / 'run'}"])
     assert expected["num_batches_tracked"] == 3
