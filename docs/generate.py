@@ -19,6 +19,8 @@ GENERATORS: dict[str, Callable[..., str]] = {
     "memory-estimates": memory_table.render,
     "recipe-keys": recipe_keys.render,
     "optimizer-advice": results.optimizer_advice,
+    "published-recipes": results.published_recipes,
+    "mixtures-against-dense": results.mixtures_against_dense,
     "script-speedups": results.script_speedups,
     "scaling-calculated": scaling.calculated,
     "scaling-homes": homes.measured,

@@ -24,6 +24,7 @@ bench-headline-targets: JSON = --json $(RESULTS)/headline.json
 bench-network bench-exchange: BENCH = $* --page $(RESULTS)/$*.html
 bench-titan-steps: BENCH = titan --parts steps
 bench-titan-link: BENCH = titan --parts link
+bench-papers-experts: BENCH = papers --part experts
 bench-pace: BENCH = scale --parts pace --parallel 1 --minutes 95
 bench-homes: BENCH = scale --parts homes
 bench-rehearsal: BENCH = scale --parts rehearsal

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from pathlib import Path
+from statistics import fmean
 from typing import Any
 
 from generators.tables import table
 from trainingkit_lab.bench.render import pictures, render_markdown
 from trainingkit_lab.bench.result import Result, read
+from trainingkit_lab.bench.suite.papers import STEP_SHARES
+from trainingkit_lab.bench.suite.papers.workloads import WORKLOADS
 
 RESULTS = Path(__file__).resolve().parents[2] / "benchmarks" / "results"
 
@@ -67,3 +70,26 @@ def optimizer_advice() -> str:
         if row["optimizer"] == "Muon" and (task := row["task"])
     ]
     return table(("Model", "Fewest steps, as on a slow link", "Least time on one CPU", "Best `lr`, `muon_lr`"), rows)
+
+
+def published_recipes() -> str:
+    """Tabulate the mean errors of `bench papers`, and the share of the steps that TrainingKit saves."""
+    rows = []
+    for row in load("papers").rows:
+        form = "{:.3f}" if WORKLOADS[row["workload"]].seq_len else "{:.1f}%"
+        plain, ours = (form.format(fmean(row[key])) for key in ("plain", "ours_x1"))
+        share = row["step_share"]
+        saved = "none" if share is None else f"{'at least ' if share == STEP_SHARES[-1] else ''}{1 - share:.0%}"
+        rows.append((row["workload"], f"{row['steps']:,}", row["plain_rate"], plain, ours, saved))
+    return table(("Model", "Steps", "Tuned rate", "Plain loop", "TrainingKit", "Steps saved"), rows)
+
+
+def mixtures_against_dense() -> str:
+    """Tabulate the losses of `bench papers --part experts`, by seed."""
+    rows = []
+    for row in load("papers-experts").rows:
+        keys = ("plain_dense", "plain", "dense", "loss")
+        losses = [", ".join(f"{loss:.3f}" for loss in row[key]) for key in keys]
+        rows.append((row["workload"], *losses, f"{min(row['least_load']):.2f}"))
+    columns = ("Plain loop, dense", "Plain loop, mixture", "One process, dense", "Four ranks, mixture")
+    return table(("Model", *columns, "Idlest expert's share"), rows)

@@ -24,7 +24,7 @@ from trainingkit_lab.bench.result import read
 from trainingkit_lab.bench.tasks import debian_folder, resnet
 
 NAMES = benchmark_names()
-NEEDS: dict[str, str] = {"precision": "has_images"}
+NEEDS: dict[str, str] = {"precision": "has_images", "papers": "has_images"}
 NEEDS |= {"balance": "can_limit_cpu", "chaos": "can_lab", "exchange": "can_lab", "finetune": "tiny_default_model"}
 NEEDS |= {"network": "can_lab", "images": "has_torchvision"}
 NEEDS |= {"efficiency": "can_lab_with_cpu_limits", "layouts": "can_lab_with_cpu_limits"}

@@ -131,7 +131,7 @@ def measure(settings: ClusterSettings, context: Context) -> list[dict[str, Any]]
             row: dict[str, Any] = {"workload": name, "layout": " x ".join(workload.axes)}
             context.show(Status(name, number / len(settings.workloads), text="undisturbed"))
             with _start_run(settings, workload, folder / f"{name}-undisturbed", victim_share=1.0) as run:
-                row["undisturbed_loss"] = _wait_for_final_loss(run)
+                row["undisturbed_loss"] = wait_for_final_loss(run)
             context.show(Status(name, (number + 0.5) / len(settings.workloads), text="with a kill"))
             with _start_run(settings, workload, folder / name, victim_share=SLOW_SHARE) as run:
                 row |= _kill_and_replace(run, workload, settings.steps)
@@ -192,7 +192,7 @@ def _kill_and_replace(run: LabRun, workload: Workload, steps: int) -> dict[str, 
     assert alone is not None
     together = run.until(lambda: first_step(ranks, alone.time_s), "step with the replacement", deadline_s=START_S)
     assert together is not None
-    loss = _wait_for_final_loss(run)
+    loss = wait_for_final_loss(run)
     history = run.history
     samples = history.tokens_by_host(together.attempt)
     return {
@@ -205,7 +205,8 @@ def _kill_and_replace(run: LabRun, workload: Workload, steps: int) -> dict[str, 
     }
 
 
-def _wait_for_final_loss(run: LabRun) -> float:
+def wait_for_final_loss(run: LabRun) -> float:
+    """Wait until both hosts have finished, and return the last validation loss."""
     run.until(lambda: run.exit_codes() == [0, 0], "end of the run", deadline_s=FINISH_S)
     evaluation = run.history.last_eval
     assert evaluation is not None

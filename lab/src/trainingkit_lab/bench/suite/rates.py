@@ -32,7 +32,8 @@ if TYPE_CHECKING:
 FACTORS = (0.25, 0.5, 1, 2, 4)
 RATES = ("muon_lr", "lr")
 STDLIB = "stdlib"
-FIXED_SETTINGS = {"eval.every": 0, "eval.samples": 256, "snapshot.every": 0, "run.log_every": 0, "run.tune": False}
+QUIET_SETTINGS = {"snapshot.every": 0, "run.log_every": 0, "run.tune": False}
+FIXED_SETTINGS = QUIET_SETTINGS | {"eval.every": 0, "eval.samples": 256}
 
 
 class RatesSettings(CachedSettings):
@@ -82,13 +83,18 @@ def measure(settings: RatesSettings, context: Context) -> list[dict[str, Any]]:
 
 
 def _train(recipe: Recipe) -> FinalLoss:
+    return FinalLoss(bits_per_byte=final_metrics(recipe)["bits_per_byte"])
+
+
+def final_metrics(recipe: Recipe) -> dict[str, float]:
+    """Train in this process and a temporary folder, and return the metrics of the last evaluation."""
     from trainingkit.trainer.trainer import Trainer
 
     with tempfile.TemporaryDirectory() as folder, contextlib.redirect_stdout(io.StringIO()):
         result = Trainer(recipe, run=Path(folder, "run")).fit()
     if result.exit_code:  # A signal stopped the run, so its loss must not be cached.
         raise SystemExit(result.exit_code)
-    return FinalLoss(bits_per_byte=result.metrics["bits_per_byte"])
+    return result.metrics
 
 
 def summarize(settings: RatesSettings, rows: list[dict[str, Any]]) -> Result:
