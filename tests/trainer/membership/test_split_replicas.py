@@ -6,7 +6,9 @@ import signal
 import pytest
 
 from parallel import replica_runs
+from support.elastic_runs import records_of
 from support.split_runs import LAYOUTS, SplitRun
+from trainingkit.core.records import StartRecord
 
 
 def lose_and_replace(run, victim, name="step.begin", mishap="crash"):
@@ -55,6 +57,44 @@ def test_one_host_continues_and_replaces_a_replica(hosts):
     hosts.expect(0, "has joined")
     run.finish(0)
     assert run.world_sizes(0) == [2, 4]
+
+
+@pytest.mark.long
+def test_one_host_restarts_all_workers_if_each_replica_loses_one(hosts):
+    run = SplitRun(hosts, LAYOUTS["shard"] | {"run.steps": 16}, workers=4, count=1)
+    run.start()
+    run.points[0].arm("step.begin", 12)
+    run.wait_at(0, "step.begin")
+    pids = {record.rank: record.pid for record in records_of(hosts.run(0), StartRecord)}
+    for rank in (1, 2):
+        os.kill(pids[rank], signal.SIGKILL)
+    run.points[0].release("step.begin")
+    hosts.expect(0, r"Restart 1 of at most \d+\.\n")
+    run.finish(0)
+
+
+@pytest.mark.long
+def test_hosts_restart_together_if_each_replica_loses_a_worker(hosts):
+    run = SplitRun(hosts, LAYOUTS["shard"] | {"run.steps": 16})
+    for points in run.points:
+        points.arm("step.begin", 12)
+    run.start()
+    for host in (0, 1):
+        run.wait_at(host, "step.begin")
+    for host in (0, 1):
+        run.strike(host, "step.begin")
+    hosts.expect(0, "Restart 1 of at most")
+    run.finish(0, 1)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("name", ["end.begin", "end.saved"])
+def test_one_host_succeeds_if_a_worker_dies_during_the_final_save(hosts, name):
+    run = SplitRun(hosts, LAYOUTS["shard"] | {"run.steps": 3}, workers=4, count=1)
+    run.points[0].arm(name)
+    run.start()
+    run.strike(0, name)
+    run.finish(0)
 
 
 @pytest.mark.slow

@@ -2,6 +2,7 @@
 
 The workers agree on the members themselves. The launcher only starts them, replaces dead ones within `run.restarts`,
 and tells joining hosts where they are. The workers of a split replica end together, and are replaced together.
+`losses.py` decides what each loss means.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ import tempfile
 import time
 import uuid
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import asdict, dataclass, field, replace
+from dataclasses import asdict, replace
 from typing import Any, NamedTuple
 
 from trainingkit.cluster.channel import parse_body
@@ -27,6 +28,15 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.hosts.access import Access
 from trainingkit.launch.hosts.host_record import HostRecord
 from trainingkit.launch.hosts.offer import Offer
+from trainingkit.launch.workers.losses import (
+    Loss,
+    Reaction,
+    WorkerResults,
+    choose_results,
+    is_stranded,
+    judge_loss,
+    merge_results,
+)
 from trainingkit.launch.workers.pool import Worker, WorkerPool, describe_exit
 from trainingkit.launch.workers.script_worker import FIXED_HOSTS
 
@@ -36,14 +46,6 @@ LEAVE_NOTICE = (
     "This host leaves the run after this step or the next. A second signal exits immediately. "
     "To stop all hosts instead, use `trainingkit stop RUN`."
 )
-
-
-@dataclass
-class WorkerResults:
-    """The outcomes and crashes of a set of workers, by initial rank. Among hosts, a crash has the latest rank."""
-
-    outcomes: dict[int, Outcome] = field(default_factory=dict)
-    crashed: dict[int, str] = field(default_factory=dict)
 
 
 class Interruption(NamedTuple):
@@ -75,7 +77,9 @@ class ElasticJob:
         departure: A sentence that says when this host left a run that continues, or "".
         exclusion: A sentence that says why this host was excluded as faulty, or "".
         has_one_replica: Whether `members` form a single split replica.
-        has_lost_last_replica: Whether the workers have ended because the only split replica has lost one of them.
+        has_lost_last_replica: Whether the workers have ended because every replica has lost one of them.
+        stranded: How this host's members have ended, if their replacements have found no run to join.
+        host_ids: The hosts that have ever had members.
     """
 
     def __init__(
@@ -103,7 +107,12 @@ class ElasticJob:
         self._replacements = 0
         self.has_one_replica = False
         self.has_lost_last_replica = False
+        self.stranded: WorkerResults | None = None
+        self.host_ids: set[str] = set()
         self._has_finished = False
+        self._member_results: list[WorkerResults] = []
+        self._joiner_results: list[WorkerResults] = []
+        self._replacement_pids: set[int] = set()
         self._is_replaced: dict[tuple[str, ...], bool] = {}
         """For each split replica that has lost a worker, whether this host's workers in it are started again."""
 
@@ -111,6 +120,11 @@ class ElasticJob:
     def addresses(self) -> list[Address]:
         """Where a new worker can reach the members."""
         return [Address(member.ip, member.port) for member in self.members]
+
+    @property
+    def has_lost_split_replica(self) -> bool:
+        """Whether a split replica has lost one of this host's workers."""
+        return bool(self._is_replaced)
 
     @property
     def other_ip(self) -> str:
@@ -141,7 +155,6 @@ class ElasticJob:
             shares_one_replica: Returns whether the hosts have started with a single replica that spans them. Until
                 another one joins, `should_kill` then applies during training too.
         """
-        results = WorkerResults()
         # `fatal` is set when this launcher stops all its workers. It hides the exits that this causes.
         fatal: WorkerResults | None = None
         first: WorkerResults | None = None
@@ -170,28 +183,42 @@ class ElasticJob:
                 if fatal is None and self.has_one_replica and should_kill() and shares_one_replica():
                     pool.stop(signal.SIGKILL)  # A worker that is frozen would not notice the failure on another host.
                     fatal = WorkerResults()
-                for worker in ended:
-                    self.departure = self._elastic.read_report(worker.process.pid, LEFT) or self.departure
-                    self.exclusion = self._elastic.read_report(worker.process.pid, EXCLUDED) or self.exclusion
-                    result = self._read_result(worker, pool.first_rank + worker.local_rank)
-                    has_finished = any(each.status != "failed" for each in result.outcomes.values())
-                    self._has_finished |= has_finished
+                for worker, result in self._collect_results(ended, pool):
                     if fatal is None and not self._continues_without(worker, result, pool):
                         fatal = result
-                        pool.stop(signal.SIGTERM if self.members else signal.SIGKILL)
+                        can_save = self.members and not self.has_lost_last_replica
+                        pool.stop(signal.SIGTERM if can_save else signal.SIGKILL)
                     if needs_first and worker.local_rank == 0:
                         first = result
-                    is_first_busy = needs_first and any(each.local_rank == 0 for each in pool.running)
-                    if has_finished and not is_first_busy:
-                        pool.kill_after_grace()  # the run is over, and a dropped worker may be frozen
-                    results.outcomes |= result.outcomes
-                    results.crashed |= result.crashed
-        if fatal is not None and self.has_lost_last_replica:  # The first worker to end need not be the cause.
-            fatal.outcomes |= results.outcomes
-        finished = {rank: each for rank, each in results.outcomes.items() if each.status != "failed"}
-        if finished:
-            results = WorkerResults(finished)
-        return fatal or first or results
+                is_first_busy = needs_first and any(each.local_rank == 0 for each in pool.running)
+                if self._has_finished and ended and not is_first_busy:
+                    self._end_remaining_workers(pool)
+        members = merge_results(self._member_results)
+        replacements = merge_results(self._joiner_results)
+        if fatal is None and is_stranded(members, replacements):
+            self.stranded = members
+        if fatal is not None and self.has_lost_last_replica:  # The last worker to end need not be the cause.
+            fatal.outcomes |= members.outcomes
+        return choose_results(members, replacements, fatal, first)
+
+    def _collect_results(self, ended: Sequence[Worker], pool: WorkerPool) -> list[tuple[Worker, WorkerResults]]:
+        """Record how these workers have ended, and return them with their results, members first."""
+        collected = []
+        for worker in sorted(ended, key=self._is_joining):
+            self.departure = self._elastic.read_report(worker.process.pid, LEFT) or self.departure
+            self.exclusion = self._elastic.read_report(worker.process.pid, EXCLUDED) or self.exclusion
+            result = self._read_result(worker, pool.first_rank + worker.local_rank)
+            self._has_finished |= bool(result.finished)
+            results = self._joiner_results if self._is_joining(worker) else self._member_results
+            results.append(result)
+            collected.append((worker, result))
+        return collected
+
+    def _end_remaining_workers(self, pool: WorkerPool) -> None:
+        """End the workers that outlast the run: a dropped one may be frozen, and a replacement has nothing to join."""
+        pool.kill_after_grace()
+        for worker in filter(self._is_joining, pool.running):
+            worker.send_signal(signal.SIGKILL)
 
     def _stop_to_rejoin(self, pool: WorkerPool) -> bool:
         """Stop the workers if this host must rejoin the run with new ones, and return whether they were stopped."""
@@ -230,6 +257,7 @@ class ElasticJob:
         before = self.members
         if newest:
             self.members = parse_body(list[Member], newest)
+            self.host_ids |= {member.host_id for member in self.members}
         return self.members != before
 
     def _read_result(self, worker: Worker, rank: int) -> WorkerResults:
@@ -243,73 +271,74 @@ class ElasticJob:
 
     def _continues_without(self, worker: Worker, result: WorkerResults, pool: WorkerPool) -> bool:
         """Handle a worker's exit, and return False if this host's other workers must stop too."""
-        failure = next((each for each in result.outcomes.values() if each.status == "failed"), None)
-        if pool.signal is not None or self.departure or not (failure or result.crashed):
+        if pool.signal is not None or self.departure or not (result.failure or result.crashed):
             return True
-        is_only_host = self._elastic.max_hosts == 1
-        would_recur = self.exclusion or (is_only_host and failure and not failure.secondary)
-        if not self.members or would_recur:
-            return False
-        if failure is not None and not failure.secondary and pool.running:
-            print_line(f"A worker on this host has failed: {failure.message}")
-        if replica := self._read_replica(worker):
-            return self._continues_without_replica(replica, worker, failure, pool)
-        if failure is not None:
-            return True
-        text = f"Worker {worker.local_rank} of this host died: {describe_exit(worker.process.poll())}."
-        is_short = self._lacks_workers(len(pool.running))
-        is_needed = self._elastic.max_hosts != 1 or is_short
-        if is_needed and self._try_to_replace(worker, text, pool, others=len(pool.running)):
-            return True
-        if pool.running:
-            print_line(text)
-        return not is_short
-
-    def _continues_without_replica(
-        self, replica: tuple[str, ...], worker: Worker, failure: Outcome | None, pool: WorkerPool
-    ) -> bool:
-        """Like `_continues_without`, for a worker of a split replica. The first one to end decides for all."""
-        if self._has_finished:  # Its siblings have merely ended first.
-            return True
-        if replica in self._is_replaced:
-            if self._is_replaced[replica]:
+        replica = self._read_replica(worker)
+        reaction = judge_loss(self._describe_loss(worker, result, pool))
+        is_decided = replica in self._is_replaced  # The first worker of a split replica to end decides for all.
+        if is_decided and not (reaction == Reaction.STOP and (result.has_own_error or self.exclusion)):
+            if self._is_replaced[replica] and not self._has_finished:
                 self._start_replacement(worker, pool)
             return True
-        self._is_replaced[replica] = False
-        siblings = [each for each in pool.running if self._read_replica(each) == replica]
-        for sibling in siblings:
-            sibling.send_signal(signal.SIGKILL)  # It cannot train again, and may be frozen or blocked.
-        if self._is_last_replica(worker):  # No other replica is left to join.
-            self.has_lost_last_replica = True
-            return False
-        if failure is not None and not failure.secondary:  # A replacement would repeat the error.
-            return True
+        self._announce_loss(worker, result, reaction, pool)
+        # A worker that stops with its host can still save, unless its replica has lost a part of the model.
+        if replica and not self._has_finished and not (reaction == Reaction.STOP and result.has_own_error):
+            self._is_replaced[replica] = reaction == Reaction.REPLACE
+            for sibling in pool.running:
+                if self._read_replica(sibling) == replica:
+                    sibling.send_signal(signal.SIGKILL)  # It cannot train again, and may be frozen or blocked.
+        if reaction == Reaction.REPLACE:
+            self._replacements += 1
+            self._start_replacement(worker, pool)
+        self.has_lost_last_replica = reaction == Reaction.RESTART
+        return reaction in (Reaction.CONTINUE, Reaction.REPLACE)
+
+    def _describe_loss(self, worker: Worker, result: WorkerResults, pool: WorkerPool) -> Loss:
+        replica = self._read_replica(worker)
+        lost_replicas = [*self._is_replaced, replica] if replica else list(self._is_replaced)
+        lost_ids = {key for each in lost_replicas for key in each}
+        others = [each for each in pool.running if self._read_replica(each) not in lost_replicas]
+        joiners = sum(map(self._is_joining, others))
+        return Loss(
+            result,
+            was_member=not self._is_joining(worker),
+            is_split=bool(replica),
+            survivors=len(others) - joiners,
+            joiners=joiners,
+            has_other_hosts=any(each.host_id != self.host_id and each.id not in lost_ids for each in self.members),
+            is_only_host=self._elastic.max_hosts == 1,
+            min_workers=self._elastic.min_workers,
+            may_replace=self._replacements < self._max_replacements,
+            has_met=bool(self.members),
+            has_finished=self._has_finished,
+            is_excluded=bool(self.exclusion),
+        )
+
+    def _announce_loss(self, worker: Worker, result: WorkerResults, reaction: Reaction, pool: WorkerPool) -> None:
+        """Print what has happened to a worker, unless the launch's verdict will say it or the run is over."""
+        if self._has_finished or not self.members or reaction == Reaction.RESTART:
+            return
         name = f"Worker {worker.local_rank} of this host"
-        text = f"{name} has ended, because its replica has lost a part of the model."
-        if failure is None:
-            text = f"{name} died: {describe_exit(worker.process.poll())}. The rest of its replica ends too."
-        others = len(pool.running) - len(siblings)
-        # A split replica is always worth replacing, because its healthy workers would otherwise be lost too.
-        self._is_replaced[replica] = self._try_to_replace(worker, text, pool, others=others)
-        if self._is_replaced[replica]:
-            return True
-        if others:
+        is_split = bool(self._read_replica(worker))
+        if result.failure is None:
+            text = f"{name} died: {describe_exit(worker.process.poll())}."
+            if is_split:
+                text += " The rest of its replica ends too."
+        elif result.has_own_error and reaction == Reaction.CONTINUE:
+            text = f"A worker on this host has failed: {result.failure.message}"
+        elif is_split and not result.has_own_error:
+            text = f"{name} has ended, because its replica has lost a part of the model."
+        else:
+            return
+        if reaction == Reaction.REPLACE:
+            print_line(f"{text} Starting replacement {self._replacements + 1} of at most {self._max_replacements}.")
+        elif pool.running:
             print_line(text)
-        return not self._lacks_workers(others)
 
-    def _lacks_workers(self, count: int) -> bool:
-        """Return whether this is the run's only host, and `count` workers are too few for it."""
-        return self._elastic.max_hosts == 1 and count < self._elastic.min_workers
-
-    def _try_to_replace(self, worker: Worker, text: str, pool: WorkerPool, *, others: int) -> bool:
-        """Print `text` and start a worker again, if the limit allows that and it can join `others` or another host."""
-        can_join = others > 0 or self._elastic.max_hosts != 1
-        if not can_join or self._replacements >= self._max_replacements:
-            return False
-        self._replacements += 1
-        print_line(f"{text} Starting replacement {self._replacements} of at most {self._max_replacements}.")
-        self._start_replacement(worker, pool)
-        return True
+    def _is_joining(self, worker: Worker) -> bool:
+        """Return whether a worker is a replacement that the members have not admitted yet."""
+        pid = worker.process.pid
+        return pid in self._replacement_pids and not self._elastic.read_report(pid, "members")
 
     def _read_replica(self, worker: Worker) -> tuple[str, ...]:
         """Return the IDs of the workers in this one's split replica, or nothing if it has none."""
@@ -323,6 +352,7 @@ class ElasticJob:
     def _start_replacement(self, worker: Worker, pool: WorkerPool) -> None:
         elastic = replace(self._elastic, join=tuple(self.addresses), is_replacement=True)
         pool.start(worker.local_rank, elastic.environment())
+        self._replacement_pids.add(pool.running[-1].process.pid)
 
 
 @contextlib.contextmanager

@@ -10,7 +10,7 @@ exception, which would only recur. A worker that the kernel's OOM killer has end
 
 Each attempt has a new pool and store, so no worker can read a dead worker's address. Restarted workers resume from the
 latest complete snapshot. With a range of workers or hosts, whole replicas continue without a restart (`elastic`). The
-workers of a single host are then restarted only if all of them are lost.
+workers are then restarted only if every replica has lost one of them.
 """
 
 from __future__ import annotations
@@ -186,10 +186,13 @@ class Supervisor:
 
     def _judge_together(self, own: _HostResult, host_of_rank: list[int]) -> Attempt:
         """Exchange the results of all hosts, so that they agree on the verdict and on a restart."""
-        with ignore_stop_signals():
-            results = parse_body(list[_HostResult | None], self._group.all_gather(asdict(own), timeout_s=GATHER_S))
+        results = self._gather_results(own)
         attempt = self._combine_results(results, host_of_rank)
         return replace(attempt, verdict=self._judge_lost_stage(attempt, results, host_of_rank))
+
+    def _gather_results(self, own: _HostResult) -> list[_HostResult | None]:
+        with ignore_stop_signals():
+            return parse_body(list[_HostResult | None], self._group.all_gather(asdict(own), timeout_s=GATHER_S))
 
     def _shares_one_replica(self, host_of_rank: list[int]) -> bool:
         """Return whether the workers have chosen a single replica that spans these hosts."""
@@ -252,7 +255,10 @@ class Supervisor:
         access = self._access
         signal_name = pool.signal.name if pool.signal else None
         if access is None:
-            return judge_launch(results.outcomes, 0, results.crashed, signal_name), results.crashed
+            attempt = judge_launch(results.outcomes, 0, results.crashed, signal_name)
+            if job.has_lost_split_replica:  # Such workers are always replaced, so a restart drops none either.
+                attempt = replace(attempt, lost_ranks=())
+            return attempt, results.crashed
         # A host that has started the run by itself can restart it, without agreeing on that with others.
         if job.has_lost_last_replica and len(set(host_of_rank)) == 1 and not job.joins_late:
             attempt = judge_launch(results.outcomes, 0, results.crashed, signal_name)
@@ -264,6 +270,8 @@ class Supervisor:
                 self._group.abort()
             own = _HostResult(list(results.outcomes.values()), results.crashed, signal_name)
             return self._judge_together(own, host_of_rank), results.crashed
+        if signal_name is None and (attempt := self._restart_stranded_hosts(job, host_of_rank)):
+            return attempt, results.crashed
         end = WorkersEnd(
             results.outcomes,
             results.crashed,
@@ -289,6 +297,17 @@ class Supervisor:
             if attempt.next_action == NextAction.FORWARD:
                 access.keep_forwarding()
         return attempt, results.crashed
+
+    def _restart_stranded_hosts(self, job: ElasticJob, host_of_rank: list[int]) -> Attempt | None:
+        """Return the result of all hosts if none of them has a replica left, so that they can restart together."""
+        hosts = set(host_of_rank)
+        # A host that has joined later cannot be asked, and may still be training.
+        has_first_hosts = not job.joins_late and len(job.host_ids) == len(hosts)
+        if job.stranded is None or self._is_open or not has_first_hosts or not isinstance(self._config, Recipe):
+            return None
+        own = _HostResult(list(job.stranded.outcomes.values()), job.stranded.crashed, None)
+        results = self._gather_results(own)
+        return self._combine_results(results, host_of_rank) if all(results[host] for host in hosts) else None
 
     def _accepting_joins(self, job: ElasticJob) -> contextlib.AbstractContextManager[Callable[[], None]]:
         if self._offer is None or self._access is None or self._is_open:
