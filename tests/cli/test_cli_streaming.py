@@ -77,7 +77,7 @@ def test_host_with_weight_streaming_joins_a_4bit_run_without_streaming(tmp_path)
         )
         address = hosts.expect(0, r"Hosts can join with: trainingkit join (\S+)\n")[1]
         hosts.expect(0, r"step +1/")
-        hosts.start(1, "join", address, env=gpu | {"SIMULATED_CUDA_MEMORY": "5000000"})
+        hosts.start(1, "join", address, env={"CUDA_VISIBLE_DEVICES": "1", "SIMULATED_CUDA_MEMORY": "5000000"})
         hosts.expect(1, r"(?s)are streamed from(.*step +\d+/){2}")
         hosts.start(2, "stop", str(hosts.run(0).root))
         hosts.finish(75, 0, 1)

@@ -16,7 +16,7 @@ from peft import LoraConfig, inject_adapter_in_model
 from simulated_cuda.faults import broken_peer_to_peer, wsl_driver
 from support.families import tiny_checkpoint, tiny_model
 from support.lora_runs import IDS, run_settings
-from trainingkit.cluster import backends
+from trainingkit.cluster import nccl
 from trainingkit.cluster.devices import agree_device
 from trainingkit.compat.transformers import restrict_grouped_attention
 from trainingkit.config.recipe import read_recipe
@@ -188,7 +188,7 @@ def fit_with_broken_peer_to_peer(_context, folder, base, hangs):
     is_broken = "NCCL_P2P_DISABLE" not in os.environ
     with broken_peer_to_peer(hangs=hangs), contextlib.ExitStack() as stack:
         if hangs and is_broken:
-            stack.enter_context(mock.patch.multiple(backends, NCCL_CHECK_S=0.1, NCCL_CHECK_SHARE=0.0))
+            stack.enter_context(mock.patch.multiple(nccl, CONNECT_S=0.1, CONNECT_SHARE=0.0))
         try:
             return finetune_on_gpu(folder, base, "sync.codec=none").steps
         except ClusterError as error:

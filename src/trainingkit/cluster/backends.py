@@ -18,27 +18,27 @@ from __future__ import annotations
 import itertools
 import json
 import os
-import threading
 import time
 import weakref
+from collections import Counter
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from concurrent.futures import Future
 from dataclasses import astuple, dataclass
+from functools import cached_property
 from pathlib import Path
 from typing import Any, NamedTuple
 
 import torch
 import torch.distributed as dist
 
-from trainingkit.cluster.groups import GROUP_SOCKETS, abort_collectives
+from trainingkit.cluster.groups import GROUP_SOCKETS
 from trainingkit.cluster.interface import NCCL_VARIABLE, select_nccl_interface
 from trainingkit.cluster.machine import host_key
 from trainingkit.cluster.probe.transfers import time_transfers
 from trainingkit.cluster.store_gather import gather_in_store
-from trainingkit.cluster.tunnel.local import active_agent
+from trainingkit.cluster.tunnel.local import active_agent, tunnel_address
 from trainingkit.compat.distributed import Store, master_address
-from trainingkit.core.errors import ClusterError, ConfigError
-from trainingkit.device import is_gpu, nccl_version, set_current_device
+from trainingkit.core.errors import ConfigError
+from trainingkit.device import is_gpu, nccl_version
 
 GLOO, WITH_NCCL = "gloo", "cpu:gloo,cuda:nccl"
 
@@ -53,9 +53,6 @@ SLOW_PROBE_S = 0.01
 MAX_PROBED_HOSTS = 16
 """A larger job is assumed to have a fast network. With a named codec and without RDMA, this many links are probed."""
 RDMA_DEVICES = Path("/sys/class/infiniband")
-NCCL_CHECK_S, NCCL_CHECK_SHARE = 60.0, 0.2
-"""The time allowed for NCCL's first collective, or this share of `sync.timeout_s` if that is longer."""
-NCCL_CHECK_ELEMENTS = 1024
 
 _IN_USE: weakref.WeakKeyDictionary[Any, Backends] = weakref.WeakKeyDictionary()
 """The backends that belong to each default process group."""
@@ -81,7 +78,11 @@ class HostSoftware:
     def of_this_host(device: torch.device) -> HostSoftware:
         """Describe this host, without starting NCCL."""
         release = ".".join(torch.__version__.split(".")[:2])
-        return HostSoftware(host_key(), release, nccl_version() if is_gpu(device) else "", any(RDMA_DEVICES.glob("*")))
+        has_rdma = any(RDMA_DEVICES.glob("*"))
+        if not is_gpu(device):
+            return HostSoftware(host_key(), release, has_rdma=has_rdma)
+        # Invited hosts on one machine may use the same GPU, which NCCL refuses within a communicator.
+        return HostSoftware(f"{host_key()} {tunnel_address()}".rstrip(), release, nccl_version(), has_rdma)
 
     @property
     def name(self) -> str:
@@ -119,6 +120,13 @@ class Backends:
     def default(self) -> str:
         """The backend of a group of all ranks."""
         return self.of_group(range(len(self.hosts)))
+
+    @cached_property
+    def most_nccl_ranks(self) -> int:
+        """The largest number of ranks that NCCL may connect."""
+        if not self.hosts[0].nccl:
+            return 0
+        return max(Counter(host.key for host in self.hosts).values()) if self.gloo_reason else len(self.hosts)
 
     @property
     def note(self) -> str:
@@ -241,57 +249,10 @@ def choose_backends(
     return Backends(tuple(hosts), reason, is_invited)
 
 
-def check_nccl(group: dist.ProcessGroup, timeout_s: float) -> None:
-    """Run a new group's first all-reduce on the current GPU. All of its ranks must call this.
-
-    With broken peer-to-peer transfers, it hangs or gives a wrong sum. The hang can be in NCCL's initialization, which
-    no timeout of PyTorch covers, so it runs on another thread. NCCL reads its variables once, so this cannot retry.
-
-    Raises:
-        ClusterError: If it fails, is wrong or takes too long.
-    """
-    values = torch.ones(NCCL_CHECK_ELEMENTS, device="cuda")
-    failure: Future[str] = Future()
-
-    def all_reduce() -> None:
-        try:
-            set_current_device(values.device)
-            dist.all_reduce(values, group=group)
-            failure.set_result("" if values.eq(group.size()).all() else "an all-reduce gave a wrong sum")
-        except RuntimeError as error:
-            failure.set_result(" ".join(str(error).split()))
-
-    threading.Thread(target=all_reduce, name="nccl-check", daemon=True).start()
-    limit_s = max(NCCL_CHECK_S, NCCL_CHECK_SHARE * timeout_s)
-    try:
-        found = failure.result(limit_s)
-    except TimeoutError:
-        found = f"the first all-reduce did not finish in {limit_s:g} s"
-        threading.Thread(target=abort_collectives, args=[values.device], name="nccl-abort", daemon=True).start()
-    if found:
-        raise ClusterError(
-            "NCCL cannot connect the GPUs.",
-            found=found,
-            next_step="Run the command again with NCCL_P2P_DISABLE=1 in its environment. If /dev/shm is small, as in "
-            "Docker without --shm-size=1g, also set NCCL_SHM_DISABLE=1. Between hosts, try NCCL_NET=Socket. "
-            "NCCL_DEBUG=INFO shows what NCCL tried.",
-        )
-
-
 def required_versions(device: torch.device, codec: str) -> dict[str, str]:
     """Return the versions that a worker must share with a running job, so that `agree_backends` cannot refuse it."""
     needs_nccl = is_gpu(device) and codec == "none" and active_agent() is None
     return {"torch": HostSoftware.of_this_host(device).versions} if needs_nccl else {}
-
-
-def keep_survivors_alive() -> None:
-    """Stop NCCL's watchdog from ending this process after a failed collective. Call it before creating groups.
-
-    An elastic run notices lost workers by their heartbeats, and aborts NCCL itself. The first variable is overwritten
-    because torchrun's launcher always sets it. The second stops the dump after a failure, which also ends the process.
-    """
-    os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "0"
-    os.environ.setdefault("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")
 
 
 def _require_equal(

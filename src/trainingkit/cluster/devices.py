@@ -24,6 +24,7 @@ import torch.version
 from trainingkit.cluster.machine import host_key, is_wsl
 from trainingkit.cluster.rank import ALONE
 from trainingkit.cluster.rendezvous import Rendezvous
+from trainingkit.cluster.tunnel.local import tunnel_address
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.units import format_bytes
 from trainingkit.device import CudaDevices, find_cuda, gpu_uuid, set_current_device
@@ -89,7 +90,11 @@ def agree_device(wanted: str, rendezvous: Rendezvous | None, *, first_index: int
             )
         return DeviceChoice(CPU, "" if wanted == "cpu" else f"Training on the CPU: {reason}.")
     rank, cuda = place.rank, find_cuda()
-    identities = collect("cuda/seen", _visible_devices_key(cuda.count, place.local_world_size))
+    visible = _visible_devices_key(cuda.count, place.local_world_size)
+    seen = collect("cuda/seen", json.dumps([visible, tunnel_address()]))
+    identities = [json.loads(each)[0] for each in seen]
+    if identities.count(identities[rank]) > cuda.count:  # Invited hosts can share GPUs, because Gloo connects them.
+        identities = seen
     index = first_index + identities[:rank].count(identities[rank])
     problem = _device_problem(cuda, index, ranks=identities.count(identities[rank]))
     answers = collect("cuda/tried", json.dumps(problem))

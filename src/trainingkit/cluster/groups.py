@@ -31,14 +31,13 @@ from typing import Any
 import torch
 import torch.distributed as dist
 
+from trainingkit.cluster import nccl
 from trainingkit.cluster.gloo_batch import GlooBatch
 from trainingkit.cluster.network import borrowed_socket, connect_default_group, connect_group, open_sockets
 from trainingkit.compat.distributed import (
     Store,
     connect_timeout_s,
     naming_group,
-    nccl_backends,
-    nccl_group_call,
     reset_group_names,
     reusing_gloo_backends,
     set_group_timeout,
@@ -108,6 +107,10 @@ class GroupSockets:
                 _shut_down_socket(descriptor, inode)
             self._recorded.clear()
 
+    def is_cut(self) -> bool:
+        """Return whether the collectives of an elastic run have been interrupted since `reset`."""
+        return self.enabled and self._is_cut
+
     def track(self, work: dist.Work, group: dist.ProcessGroup) -> None:
         """Record a collective of CPU tensors. The caller must await it with `wait` or `wait_for_group`."""
         if self.enabled:
@@ -139,7 +142,7 @@ class GroupSockets:
 
     def wait_for_any(self, pending: Sequence[futures.Future[Any]], timeout_s: float) -> None:
         """Wait until one of several such threads has ended, or for `timeout_s`. Raise RuntimeError after `cut`."""
-        was_cut = self.enabled and self._is_cut
+        was_cut = self.is_cut()
         if not futures.wait(pending, timeout_s, futures.FIRST_COMPLETED).done and was_cut:
             raise RuntimeError("Connection closed by peer in the middle of a message")
 
@@ -198,7 +201,10 @@ def open_default(store: Store, rank: int, ranks: int, timeout_s: float, *, backe
 
 
 def new_group(ranks: Sequence[int], timeout_s: float, *, backend: str = "gloo") -> dist.ProcessGroup:
-    """Create a group of the given ranks, with `timeout_s` per collective. Only its members need to call this."""
+    """Create a group of the given ranks, with `timeout_s` per collective. Only its members need to call this.
+
+    With NCCL, the group belongs to the current GPU, and is connected at once.
+    """
     with naming_group(_name_group(ranks)):
         return _create_tracked_group(partial(connect_group, ranks, backend=backend), ranks, timeout_s, backend)
 
@@ -277,10 +283,7 @@ def abort_collectives(device: torch.device, *, spares_replica: bool = False) -> 
     Args:
         spares_replica: Skip the groups of `new_replica_group`.
     """
-    backends = nccl_backends(device, skipped=set(_REPLICA_GROUPS) if spares_replica else ())
-    with nccl_group_call(backends):  # separate aborts can deadlock each other
-        for backend in backends:
-            backend.abort()
+    nccl.abort_groups(device, skipped=set(_REPLICA_GROUPS) if spares_replica else ())
 
 
 def discard_groups() -> None:
@@ -339,20 +342,42 @@ def _create_tracked_group(
     # Listing the sockets is slow, and those of a batch have been recorded already.
     opens_sockets = not connected or backend != "gloo"
     recording = GROUP_SOCKETS.recording(within_replica=within_replica) if opens_sockets else contextlib.nullcontext()
+    gpu = torch.device("cuda", torch.accelerator.current_device_index()) if "nccl" in backend else None
+    nccl_s = nccl.connect_limit_s(timeout_s)
     try:
         with recording, reusing:
             connect_s = connect_timeout_s(min([timeout_s, *_CONNECT_S]), timeout_s)
             # A connection that was opened later would not be recorded, so `cut` could not end its collectives.
-            group = connect(timeout_s=connect_s, eager=GROUP_SOCKETS.enabled)
+            connect = partial(connect, eager=GROUP_SOCKETS.enabled)
+            if gpu is None:
+                group = connect(timeout_s=connect_s)
+            else:
+                connect_s = max(connect_s, nccl_s) if _CONNECT_S else connect_s
+                group = nccl.create_group(partial(connect, timeout_s=connect_s, gpu=gpu), gpu, connect_s + nccl_s)
     except RuntimeError as error:  # Gloo has no error class for a failed connection.
         if _CONNECT_S:
             raise _not_connected_error(error) from error
+        if isinstance(error, dist.DistBackendError) and gpu is not None:
+            raise nccl.not_connected_error(str(error)) from error
         raise
     _TRACKED.append(group)
     _SOCKETS[group] = open_sockets() - earlier_sockets
     if has_other_timeout:
         set_group_timeout(group, timeout_s)
+    if gpu is not None and group.size() > 1:
+        have_met = "gloo" in backend and not connected  # Otherwise a rank may still be busy with something else.
+        _check_nccl(group, gpu, nccl_s if have_met else max(nccl_s, timeout_s))
     return group
+
+
+def _check_nccl(group: dist.ProcessGroup, gpu: torch.device, limit_s: float) -> None:
+    """Finish connecting a group's communicator. Raise `PeerLost` if a lost worker may be why that fails."""
+    try:
+        nccl.check_group(group, gpu, limit_s, GROUP_SOCKETS.is_cut)
+    except RuntimeError as error:
+        if _CONNECT_S or GROUP_SOCKETS.is_cut():
+            raise _not_connected_error(error) from error
+        raise nccl.not_connected_error(str(error)) from error
 
 
 def _not_connected_error(error: Exception) -> PeerLost:

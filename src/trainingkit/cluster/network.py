@@ -34,6 +34,7 @@ from trainingkit.core.errors import ConfigError
 if TYPE_CHECKING:
     import asyncio
 
+    import torch
     from torch.distributed import ProcessGroup
     from torch.distributed.device_mesh import DeviceMesh
 
@@ -240,32 +241,46 @@ def count_first_peers(ranks: int) -> int:
 
 
 def connect_default_group(
-    store: Store, rank: int, ranks: int, *, backend: str, timeout_s: float, eager: bool = False
+    store: Store,
+    rank: int,
+    ranks: int,
+    *,
+    backend: str,
+    timeout_s: float,
+    eager: bool = False,
+    gpu: torch.device | None = None,
 ) -> ProcessGroup:
     """Initialize the default process group. `groups.open_default` also tracks it.
 
     Args:
         eager: Connect all pairs now, whatever the group's size.
+        gpu: The GPU of NCCL's communicator. From PyTorch 2.15, the default is not the current one.
     """
     import torch.distributed as dist
 
     with _interface_to(store, backend), _connecting([ranks], eager=eager) as new_groups:
         timeout = datetime.timedelta(seconds=timeout_s)
-        dist.init_process_group(backend, store=store, rank=rank, world_size=ranks, timeout=timeout)
+        dist.init_process_group(backend, store=store, rank=rank, world_size=ranks, timeout=timeout, device_id=gpu)
         assert dist.group.WORLD is not None
         new_groups.append(dist.group.WORLD)
     return dist.group.WORLD
 
 
-def connect_group(ranks: Sequence[int], *, backend: str, timeout_s: float, eager: bool = False) -> ProcessGroup:
+def connect_group(
+    ranks: Sequence[int], *, backend: str, timeout_s: float, eager: bool = False, gpu: torch.device | None = None
+) -> ProcessGroup:
     """Create a group of these ranks of the default group. `groups.new_group` also tracks it."""
     import torch.distributed as dist
 
-    from trainingkit.compat.distributed import default_store
+    from trainingkit.compat.distributed import default_store, without_splitting
 
     with _interface_to(default_store(), backend), _connecting([len(ranks)], eager=eager) as new_groups:
-        timeout, is_partial = datetime.timedelta(seconds=timeout_s), len(ranks) < dist.get_world_size()
-        group = dist.new_group(list(ranks), backend=backend, timeout=timeout, use_local_synchronization=is_partial)
+        timeout = datetime.timedelta(seconds=timeout_s)
+        is_partial = len(ranks) < dist.get_world_size()
+        with without_splitting():
+            group = dist.new_group(
+                list(ranks), backend=backend, timeout=timeout, use_local_synchronization=is_partial, device_id=gpu
+            )
         assert isinstance(group, dist.ProcessGroup)
         new_groups.append(group)
     return group

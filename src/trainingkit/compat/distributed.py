@@ -9,7 +9,7 @@ import contextlib
 import datetime
 import functools
 import subprocess
-from collections.abc import Callable, Container, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
 import torch
@@ -302,23 +302,55 @@ def reusing_gloo_backends(connected: list[Any]) -> Iterator[None]:
         names["ProcessGroupGloo"] = original
 
 
-def nccl_backends(device: torch.device, skipped: Container[ProcessGroup] = ()) -> list[Any]:
-    """Return the NCCL backends of this process's groups, except for the `skipped` ones, newest first."""
+@contextlib.contextmanager
+def without_splitting() -> Iterator[None]:
+    """Make `new_group` initialize a communicator of its own in this context.
+
+    If the default group has a `device_id`, PyTorch would split that group's communicator, which needs all ranks.
+    """
+    world: Any = torch.distributed.group.WORLD
+    device = world.bound_device_id
+    if device is None:
+        yield
+        return
+    world.bound_device_id = None
+    try:
+        yield
+    finally:
+        world.bound_device_id = device
+
+
+def nccl_groups() -> list[ProcessGroup]:
+    """Return this process's groups that have NCCL."""
     from torch.distributed.distributed_c10d import _world
 
-    groups = [group for group, config in list(_world.pg_backend_config.items()) if "nccl" in config]
-    return [group._get_backend(device) for group in reversed(groups) if group not in skipped]
+    return [group for group, config in list(_world.pg_backend_config.items()) if "nccl" in config]
 
 
-@contextlib.contextmanager
-def nccl_group_call(backends: Sequence[Any]) -> Iterator[None]:
-    """Enclose this thread's NCCL calls in `ncclGroupStart` and `ncclGroupEnd`, if a backend exposes them."""
-    backend = next((each for each in backends if hasattr(each, "_group_start")), None)
-    with contextlib.ExitStack() as stack:
-        if backend is not None:
-            backend._group_start()
-            stack.callback(backend._group_end)
-        yield
+def nccl_backend(group: ProcessGroup, device: torch.device) -> Any:
+    """Return a group's NCCL backend, without the wrapper of TORCH_DISTRIBUTED_DEBUG=DETAIL."""
+    backend = group._get_backend(device)
+    return getattr(backend, "wrapped_pg", backend)
+
+
+def nccl_error(group: ProcessGroup, device: torch.device) -> str:
+    """Return the name of the `ErrorType` that PyTorch's watchdog has recorded for a group, or "".
+
+    Each backend binds `get_error` itself, so a replacement for NCCL's may lack it.
+    """
+    backend = nccl_backend(group, device)
+    name = backend.get_error().name if hasattr(backend, "get_error") else "SUCCESS"
+    return "" if name == "SUCCESS" else name
+
+
+def abandon_group(group: ProcessGroup) -> None:
+    """Hide a group from `nccl_groups` and from the shutdown of all groups, which would wait for its initialization."""
+    from torch.distributed.distributed_c10d import _world
+
+    _world.pg_names.pop(group, None)
+    _world.pg_backend_config.pop(group, None)
+    if group is not _world.default_pg:  # It then counts as destroyed. The default group must still be destroyed.
+        _world.pg_map.pop(group, None)
 
 
 @contextlib.contextmanager

@@ -22,7 +22,7 @@ import torch
 import torch.distributed as dist
 from torch import nn
 
-from trainingkit.cluster.backends import GLOO, WITH_NCCL, HostSoftware, backends_in_use, check_nccl
+from trainingkit.cluster.backends import WITH_NCCL, HostSoftware, backends_in_use
 from trainingkit.cluster.deadline import Deadline
 from trainingkit.cluster.groups import GROUP_SOCKETS, is_reconnecting, new_group
 from trainingkit.cluster.islands import MIN_RANKS_FOR_ISLANDS, DetectedIslands, Islands
@@ -460,12 +460,10 @@ def _new_subgroup(
     own = [members[rank] for rank in next(ranks for ranks in grouping if dist.get_rank(group) in ranks)]
     job = backends_in_use() if is_gpu(device) else None  # A launched script may leave its GPUs unused.
     has_nccl = "nccl" in dist.get_backend_config(group) or (job is not None and job.of_group(own) == WITH_NCCL)
-    subgroup = new_group(own, timeout_s, backend=WITH_NCCL if on_device and has_nccl else GLOO)
-    is_first_use = job is not None and job.default == GLOO != job.of_group(own) and not is_reconnecting()
-    if on_device and is_first_use and len(own) > 1:
-        with torch.accelerator.device_index(device.index):  # A script need not have selected its GPU.
-            check_nccl(subgroup, timeout_s)
-    return subgroup
+    if not (on_device and has_nccl and is_gpu(device)):
+        return new_group(own, timeout_s)
+    with torch.accelerator.device_index(device.index):  # A script need not have selected its GPU.
+        return new_group(own, timeout_s, backend=WITH_NCCL)
 
 
 def compile_on_one_rank(

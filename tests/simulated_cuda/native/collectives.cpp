@@ -1,10 +1,15 @@
 // A process group backend for device tensors. Gloo moves the bytes, and the ordering is NCCL's: an asynchronous
 // collective runs on the group's own stream, and wait() blocks the current stream instead of the host.
-// Under the name "gloo", it refuses what Gloo refuses for CUDA tensors.
+// Under the name "gloo", it refuses what Gloo refuses for CUDA tensors. `Communicator` has NCCL's rules for failures.
 #include <c10/core/StreamGuard.h>
 #include <torch/library.h>
 
 #include <torch/csrc/distributed/c10d/ProcessGroup.hpp>
+
+#include <atomic>
+#include <csignal>
+#include <cstdlib>
+#include <thread>
 
 #include "streams.h"
 #include "tensors.h"
@@ -29,6 +34,87 @@ Tensors unwrap(const TensorLists& lists) {
 TensorLists wrap(const Tensors& tensors) {
   return tensors.empty() ? TensorLists{} : TensorLists{tensors};
 }
+
+// What NCCL does where Gloo would raise an error. Sources are in NVIDIA/nccl, unless they are PyTorch's.
+class Communicator {
+ public:
+  using Time = std::chrono::steady_clock;
+
+  explicit Communicator(std::chrono::milliseconds timeout) : timeout(timeout) {}
+
+  std::atomic<std::chrono::milliseconds> timeout;
+  static inline std::atomic<int> overdueKernels = 0;
+
+  // PyTorch's NCCLComm::getNcclComm refuses an aborted communicator.
+  void requireUsable() const { TORCH_CHECK_WITH(DistBackendError, !aborted_, "NCCL communicator was aborted"); }
+
+  void finish(const WorkPtr& transfer, const Tensors& hostOutputs) {
+    Time::time_point began = Time::now();
+    try {
+      transfer->wait();
+      connected_ = true;
+    } catch (const std::exception&) {
+      hang(began, hostOutputs);
+    }
+  }
+
+  // A kernel spins until it sees the abort flag, and raises nothing (checkAbort in src/device/primitives.h).
+  void hang(Time::time_point began, const Tensors& hostOutputs) {
+    // Initialization waits for all ranks without a timeout (src/bootstrap.cc). PyTorch's abort cannot reach a blocking
+    // communicator until then, and waits for the lock of a non-blocking one (NCCLComm::waitReady).
+    while (!connected_) std::this_thread::sleep_for(kPoll);
+    ++spinningKernels_;
+    while (!aborted_ && Time::now() - began < timeout.load()) std::this_thread::sleep_for(kPoll);
+    if (!aborted_) timeOut();
+    --spinningKernels_;
+    // An aborted kernel skips its copies (src/device/prims_simple.h). NaN would be noticed, so this is finite.
+    for (const Tensor& tensor : hostOutputs) tensor.fill_(kGarbage);
+  }
+
+  // An abort frees pinned memory, which waits for all kernels on the device (commFree in src/init.cc).
+  void abort() {
+    aborted_ = true;
+    while (spinningKernels_ > 0) std::this_thread::sleep_for(kPoll);
+  }
+
+ private:
+  static constexpr std::chrono::milliseconds kPoll{5};
+  static constexpr int kGarbage = 100;
+
+  // PyTorch's watchdog records the error, and by default ends the process (Watchdog::runLoop in ProcessGroupNCCL.cpp).
+  void timeOut() {
+    const char* handling = std::getenv("TORCH_NCCL_ASYNC_ERROR_HANDLING");
+    if (!handling || std::string(handling) != "0") std::raise(SIGKILL);
+    ++overdueKernels;
+    while (!aborted_) std::this_thread::sleep_for(kPoll);
+    --overdueKernels;
+  }
+
+  static inline std::atomic<int> spinningKernels_ = 0;
+  std::atomic<bool> connected_ = false;
+  std::atomic<bool> aborted_ = false;
+};
+
+// A transfer of Gloo that fails as NCCL does.
+class NcclTransfer final : public Work {
+ public:
+  NcclTransfer(std::shared_ptr<Communicator> communicator, WorkPtr transfer, Tensors hostOutputs)
+      : communicator_(std::move(communicator)), transfer_(std::move(transfer)), hostOutputs_(std::move(hostOutputs)) {}
+
+  bool wait(std::chrono::milliseconds) override {
+    if (transfer_) {
+      communicator_->finish(transfer_, hostOutputs_);
+    } else {
+      communicator_->hang(Communicator::Time::now(), hostOutputs_);
+    }
+    return true;
+  }
+
+ private:
+  std::shared_ptr<Communicator> communicator_;
+  WorkPtr transfer_;  // Empty if the connection had already ended.
+  Tensors hostOutputs_;
+};
 
 class DeviceWork final : public Work {
  public:
@@ -68,15 +154,23 @@ class DeviceWork final : public Work {
 
 class DeviceBackend final : public Backend {
  public:
-  DeviceBackend(c10::intrusive_ptr<Backend> gloo, std::string name)
-      : Backend(gloo->getRank(), gloo->getSize()), gloo_(std::move(gloo)), name_(std::move(name)) {}
+  DeviceBackend(c10::intrusive_ptr<Backend> gloo, std::string name, std::chrono::milliseconds timeout)
+      : Backend(gloo->getRank(), gloo->getSize()),
+        gloo_(std::move(gloo)),
+        name_(std::move(name)),
+        communicator_(std::make_shared<Communicator>(timeout)) {}
 
   const std::string getBackendName() const override { return name_; }
 
-  void setTimeout(std::chrono::milliseconds timeout) override { gloo_->setTimeout(timeout); }
+  void setTimeout(std::chrono::milliseconds timeout) override {
+    gloo_->setTimeout(timeout);
+    communicator_->timeout = timeout;
+  }
 
   void abort() override {
-    if (name_ == "nccl") report(Kind::Abort, {getGroupUid()});
+    if (name_ != "nccl") return;
+    report(Kind::Abort, {getGroupUid()});
+    communicator_->abort();
   }
 
   WorkPtr barrier(const BarrierOptions& options) override { return gloo_->barrier(options); }
@@ -196,11 +290,23 @@ class DeviceBackend final : public Backend {
     if (name_ == "gloo") {
       for (const Tensor& sent : inputs.empty() ? outputs : inputs) report(Kind::DeviceToHost, operation, sent.nbytes());
     }
-    WorkPtr transfer = start(hostOutputs, hostInputs);
+    WorkPtr transfer = name_ == "nccl" ? startNccl(start, hostOutputs, hostInputs) : start(hostOutputs, hostInputs);
     // Later kernels run at launch and need the result. Waiting for a send here would deadlock pipelines.
     if (!pointToPoint) std::exchange(transfer, {})->wait();
     bool hasFuture = name_ == "nccl" || collective != "reduce_scatter";
     return c10::make_intrusive<DeviceWork>(device, outputs, inputs, transfer, hasFuture);
+  }
+
+  WorkPtr startNccl(const Transfer& start, Tensors& hostOutputs, Tensors& hostInputs) {
+    communicator_->requireUsable();
+    WorkPtr transfer;
+    try {
+      transfer = start(hostOutputs, hostInputs);
+    } catch (const std::exception& error) {
+      // Gloo's errors name their source file. Others are about the arguments.
+      if (std::string(error.what()).find("gloo/transport") == std::string::npos) throw;
+    }
+    return c10::make_intrusive<NcclTransfer>(communicator_, transfer, hostOutputs);
   }
 
   c10::Stream ownStreamAfterCurrent(c10::Device device) {
@@ -226,17 +332,23 @@ class DeviceBackend final : public Backend {
 
   c10::intrusive_ptr<Backend> gloo_;
   std::string name_;
+  std::shared_ptr<Communicator> communicator_;
   std::unordered_map<c10::Device, c10::Stream> streams_;
 };
 
-void wrapBackend(c10::intrusive_ptr<ProcessGroup> group, std::string name) {
-  c10::intrusive_ptr<Backend> backend = c10::make_intrusive<DeviceBackend>(group->getBackend(c10::kCUDA), name);
+void wrapBackend(c10::intrusive_ptr<ProcessGroup> group, std::string name, int64_t timeoutMs) {
+  c10::intrusive_ptr<Backend> backend =
+      c10::make_intrusive<DeviceBackend>(group->getBackend(c10::kCUDA), name, std::chrono::milliseconds(timeoutMs));
   backend->setGroupUid(group->getGroupName());
   backend->setGroupDesc(group->getGroupDesc());
   group->setBackend(c10::kCUDA, ProcessGroup::BackendType::CUSTOM, backend);
 }
 
 }  // namespace
+
+extern "C" int count_overdue_kernels() {
+  return Communicator::overdueKernels;
+}
 
 extern "C" void register_collectives() {
   static auto* library =

@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import functools
 import json
+import math
 import os
 import signal
 import socket
@@ -206,6 +207,7 @@ class Membership:
         grace_s: Seconds without a heartbeat after which a peer is dropped.
         open_grace_s: Replaces `grace_s` while any side of a partition may continue.
         device: The device whose NCCL collectives are aborted when a member is lost.
+        timeout_s: The timeout of a collective.
         port: The preferred port for heartbeats. If it is in use, a free one is taken.
 
     Attributes:
@@ -227,12 +229,13 @@ class Membership:
         device: torch.device,
         port: int = 0,
         open_grace_s: float | None = None,
+        timeout_s: float = math.inf,
     ) -> None:
         self.elastic = elastic
         self.notify = notify
         self.on_download: Callable[[Status], None] | None = None
         self.on_replica_lost: Callable[[], None] = lambda: None
-        self.interruption = Interruption(device)
+        self.interruption = Interruption(device, timeout_s)
         self.lost_siblings: list[Member] = []
         self.blocked_since: float | None = None
         self._ip = ip
@@ -241,6 +244,7 @@ class Membership:
         self._policy = Policy.ANY_SIDE if elastic is not None and elastic.open_run else Policy.MAJORITY
         self._grace_by_policy = {Policy.MAJORITY: grace_s, Policy.ANY_SIDE: open_grace_s or grace_s}
         self._device = device
+        self._timeout_s = timeout_s
         self._silent_ids: set[str] = set()
         self._late_ids: Collection[str] = ()
         self._step_due_s = 0.0
@@ -609,7 +613,7 @@ class Membership:
                 if heartbeats.status.phase == Phase.TRAINING:  # `next_status` has adopted a roster.
                     GROUP_SOCKETS.cut()
                     GROUP_SOCKETS.reset()
-                    self.interruption = Interruption(self._device)
+                    self.interruption = Interruption(self._device, self._timeout_s)
                     self._late_ids = ()
                     return self.roster
                 if self._is_blocked(heard, hub):
@@ -722,6 +726,7 @@ class Membership:
         """React to a tick or to a change of a peer. The heartbeats' thread calls this with `changed` held."""
         status = self._heartbeats.status
         peers = self._heartbeats.peers
+        self.interruption.exit_if_abort_hangs()
         if self.elastic is not None and not self.lost_siblings:
             self._watch_siblings([peers[key] for key in status.replica if key in peers])
         if not status.rosters:
@@ -735,6 +740,11 @@ class Membership:
             return
         if any(self._blocks_collectives(peer) for peer in members):
             self.interruption.interrupt_other_replicas()
+        if stall := self.interruption.find_stall():
+            self.notify(f"NCCL is interrupted, because {stall}. The workers reconnect.", ())
+            self.interruption.interrupt_other_replicas()
+            if status.replica:
+                self.interruption.interrupt_own_replica(cuts_sockets=False)
         siblings = [peer.status for peer in members if peer.status and peer.member.id in status.replica]
         if any(has_abandoned(sibling, self.roster) for sibling in siblings):
             self.interruption.interrupt_own_replica(cuts_sockets=False)

@@ -205,10 +205,16 @@ class LocalAgent:
         return connection
 
 
+def tunnel_address() -> str:
+    """Return this host's address if this process belongs to a run that uses a tunnel, and otherwise ""."""
+    ip = os.environ.get(TUNNEL_VARIABLE, "")
+    return ip if is_tunnel_address(ip) else ""
+
+
 def active_agent() -> LocalAgent | None:
     """Return this host's agent if this process belongs to a run that uses a tunnel, and otherwise None."""
-    ip = os.environ.get(TUNNEL_VARIABLE, "")
-    return LocalAgent(ip) if is_tunnel_address(ip) else None
+    ip = tunnel_address()
+    return LocalAgent(ip) if ip else None
 
 
 def agent_for(host: str) -> LocalAgent | None:

@@ -90,7 +90,7 @@ class TunneledGroups:
             given["ranks"] = list(given["ranks"])
             if wants_nccl and torch.accelerator.is_available() and self._are_local(given["ranks"]):
                 _keep_nccl_on_loopback()
-                return original(**given | {"backend": WITH_NCCL})
+                return original(**given | {"backend": WITH_NCCL, "device_id": keywords.get("device_id")})
         group = original(**_with_gloo(given))
         if isinstance(group, dist.ProcessGroup) and not group.group_name.startswith(OWN_GROUP_PREFIX):
             adapt_to_nccl(group, keeps_sum_order=self._keeps_sum_order)

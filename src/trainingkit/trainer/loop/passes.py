@@ -171,6 +171,8 @@ def compute_eval_metrics(
                 metrics, samples = measure(batches())
     if session.is_elastic:
         session.check_peers(exchanged=not alone)
+        if not alone:
+            session.vote_on_collectives()
     if isinstance(state.rate, PlateauSchedule) and not alone:
         state.rate.after_eval(metrics["loss"])
     return metrics, samples

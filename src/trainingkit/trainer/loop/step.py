@@ -171,7 +171,7 @@ class StepEngine:
         """
         retry: Retry | None = None
         while True:
-            with NULL_CONTEXT if retry is None else retry.context():
+            with NULL_CONTEXT if retry is None else retry.context(), self._session.timed_step():
                 if retry is not None and retry.is_alone:
                     self._accumulator.begin_step(self._local, is_retry=True)
                 elif self.between_steps:
@@ -224,6 +224,8 @@ class StepEngine:
         if self._statistics.is_active and not self._accumulator.kind.is_local:
             self._sum_statistics()
         self._session.check_peers(exchanged=not self._accumulator.has_own_gradient)
+        if not self._accumulator.kind.is_local:  # In a local step, `NeighborGuard` asks the ranks that NCCL connects.
+            self._session.vote_on_collectives()
         attempt = Attempt(
             step=state.step + 1,
             loss=loss,

@@ -35,7 +35,7 @@ from trainingkit.core.failpoints import failpoint
 from trainingkit.core.files import short_path
 from trainingkit.core.logging import LOG, Detail
 from trainingkit.core.units import format_bytes
-from trainingkit.device import is_gpu
+from trainingkit.device import is_gpu, synchronize
 from trainingkit.recovery.branches import Branch, extend_lineage, read_lineage, switch_branch, write_lineage
 from trainingkit.recovery.journal.rollback import read_history, write_history
 from trainingkit.recovery.mirror import mirror_records
@@ -403,6 +403,7 @@ class ElasticWorker:
         """Agree on the new member list. In a tunnel, first save a snapshot if the hub or the majority is lost."""
         membership = self._membership
         was_blocked = False
+        synchronize(self._loop.session.device)  # The peers abort their communicators once all have agreed.
 
         def check(waited_s: float) -> None:
             if waited_s > LOSS_REPORT_WAIT_S and (membership.blocked_since is not None or is_hub_lost()):
@@ -446,6 +447,8 @@ class ElasticWorker:
         replica.use_global_weights()
         if self.has_memory_limit:
             gc.collect()  # the new buckets may not fit beside the activations of an interrupted step
+        if is_gpu(loop.session.device):  # An orderly shutdown could wait for a worker that has left.
+            groups.abort_collectives(loop.session.device)
         groups.discard_groups()
         with groups.connecting_within(CONNECT_S):
             settings: dict[str, Any] = {"codec": state.config.sync.codec, "timeout_s": self._timeout_s}
@@ -557,11 +560,12 @@ class ElasticWorker:
 
     @contextlib.contextmanager
     def _join_errors_as_peer_lost(self) -> Iterator[None]:
-        """In an open run, convert a failed join to `PeerLost`, so that the launcher tries again."""
+        """Convert a failed join to `PeerLost` where the launcher can try again: in an open run, or on one host."""
         try:
             yield
         except ClusterError as error:
-            if not self._elastic.open_run or self.progress.is_current:
+            can_retry = self._elastic.open_run or self._elastic.max_hosts == 1
+            if not can_retry or self.progress.is_current:
                 raise
             raise PeerLost(error.problem, found=error.found, next_step=error.next_step) from error
 

@@ -139,6 +139,7 @@ def _create_membership(
         open_grace_s=config.membership.open_grace_s,
         notify=_make_notice_printer(shown=place.local_rank == 0 and config.run.log_every > 0),
         device=device,
+        timeout_s=config.sync.timeout_s,
         port=DEFAULT_PORT if is_joined_directly else 0,
     )
 

@@ -17,7 +17,7 @@ import torch
 import torch.distributed as dist
 
 from trainingkit.cluster.allocator import keep_freed_memory, return_freed_memory
-from trainingkit.cluster.backends import GLOO, WITH_NCCL, agree_backends, check_nccl, keep_survivors_alive
+from trainingkit.cluster.backends import GLOO, WITH_NCCL, agree_backends, backends_in_use
 from trainingkit.cluster.contention import ContentionMonitor
 from trainingkit.cluster.devices import DeviceChoice, agree_device
 from trainingkit.cluster.disks import Disks, detect_disks
@@ -27,6 +27,7 @@ from trainingkit.cluster.machine import has_fast_bf16, host_key, thread_limit, t
 from trainingkit.cluster.membership.liveness import PeerWatch
 from trainingkit.cluster.membership.membership import ARRIVING, LAUNCHER, Elastic, Membership
 from trainingkit.cluster.messages import all_gather_json, broadcast_json, max_over_ranks
+from trainingkit.cluster.nccl import keep_survivors_alive
 from trainingkit.cluster.rank import ALONE, Place, find_place
 from trainingkit.cluster.rendezvous import JoinedRanks, Rendezvous, find_ranks
 from trainingkit.cluster.tunnel.local import active_agent
@@ -45,6 +46,7 @@ from trainingkit.parallel.mesh import Mesh
 from trainingkit.precision.compute import choose_compute
 from trainingkit.recovery.mirror import reconcile_folders
 from trainingkit.sync.codec_setting import AUTO_CODEC
+from trainingkit.sync.control import ControlSum
 from trainingkit.trainer.session.agreement import check_ranks_agree, optimizer_fingerprint, settings_fingerprint
 from trainingkit.trainer.session.earlier_attempts import begin_attempt
 from trainingkit.trainer.session.liveness import (
@@ -191,6 +193,22 @@ class Session:
         if exchanged and self.membership is not None and is_gpu(self.device):
             self.raise_if_interrupted()
 
+    def vote_on_collectives(self) -> None:
+        """In an elastic run, confirm that no rank has aborted NCCL. All ranks call this once they have its results.
+
+        An aborted kernel still signals its neighbors, so a rank that has noticed nothing may have received garbage.
+
+        Raises:
+            PeerLost: If the results must not be used.
+        """
+        job = backends_in_use() if self.is_elastic else None
+        replica_ranks = 1 if self.mesh is None else self.mesh.replica_ranks  # See `updating_together` for those.
+        if job is not None and job.most_nccl_ranks > replica_ranks:
+            self.raise_if_interrupted()
+            votes = ControlSum(self.control_group, width=1)
+            votes.start([1.0])
+            votes.finish()
+
     def raise_if_interrupted(self) -> None:
         """Raise `PeerLost` if the collectives of an elastic run have been aborted."""
         if self.membership is not None and self.membership.interrupted:
@@ -221,6 +239,14 @@ class Session:
     def watched(self) -> contextlib.AbstractContextManager[None]:
         """Return a context that converts errors caused by a dead rank into a `PeerLost` that names it."""
         return self.peers.translate_errors() if self.peers is not None else _UNWATCHED
+
+    def timed_step(self) -> contextlib.AbstractContextManager[None]:
+        """Return a context in which an elastic run's NCCL collectives are aborted if the step is long overdue."""
+        job = backends_in_use() if self.is_elastic else None
+        # A slow link can make a step take any time, but NCCL connects all ranks only on a fast one.
+        if self.membership is not None and job is not None and job.default == WITH_NCCL and self.world_size > 1:
+            return self.membership.interruption.timing_step()
+        return _UNWATCHED
 
     def close(self) -> None:
         """Destroy the process groups, close the log file and unlock the run folder."""
@@ -314,8 +340,6 @@ def _connect(config: KitConfig, rendezvous: Rendezvous, device: torch.device) ->
         rendezvous.connect_ahead(SESSION_GROUPS + AUTO_GROUPS * (codec == AUTO_CODEC), timeout_s=config.sync.timeout_s)
     joined = rendezvous.open(timeout_s=config.sync.timeout_s, backend=backends.default)
     backends.use()
-    if backends.default == WITH_NCCL and place.world_size > 1:
-        check_nccl(joined.group, config.sync.timeout_s)
     return joined, backends.note
 
 
