@@ -32,7 +32,8 @@ def run_passing_checks(folder: Path, names: str, **env: str) -> dict[str, Any]:
 def test_all_adds_the_checks_of_the_lab_to_the_default_ones() -> None:
     checks = _select_checks(None, runs_all=True)
     assert list(checks) == [*_select_checks(None, runs_all=False), "bandwidth", "int8", "steps", "compile", "scripts"]
-    assert all(spec.streams or callable(pkgutil.resolve_name(spec.function)) for spec in checks.values())
+    with_function = [spec for spec in checks.values() if not (spec.streams or spec.kills_worker)]
+    assert all(callable(pkgutil.resolve_name(spec.function)) for spec in with_function)
 
 
 @pytest.mark.gpu(2)

@@ -17,6 +17,7 @@ import torch
 from ranks import until
 from ranks.cli import CliRun, run_cli, start_cli
 from trainingkit.gpu_check.checks import STEPS, compare_losses
+from trainingkit.gpu_check.recovery_check import WorkerState, judge_recovery
 from trainingkit.gpu_check.report import CHECKS
 from trainingkit.gpu_check.streaming_checks import SIZES, RankObservation, judge
 
@@ -146,6 +147,29 @@ def test_gpu_benchmark_passes_on_a_single_gpu(tmp_path: Path) -> None:
     done = run_cli([*COMMAND, *NO_LIMIT, "--only", "resume,sharding"], cwd=tmp_path, deadline_s=DEADLINE_S)
     assert read_statuses(tmp_path) == ["passed", "skipped"], done.stdout
     assert done.code == 0
+
+
+@pytest.mark.parametrize("name", ["recovery", "train-21m"])
+@pytest.mark.parametrize("gpus", [pytest.param(count, marks=pytest.mark.gpu(count, simulated=True)) for count in (1, 2, 8)])
+def test_checks_with_hosts_pass_on_any_number_of_gpus(tmp_path: Path, gpus: int, name: str) -> None:
+    done = run_cli([*COMMAND, *NO_LIMIT, "--only", name], cwd=tmp_path, deadline_s=DEADLINE_S)
+    check = read_checks(tmp_path)[name]
+    assert (done.code, check["status"]) == (0, "passed"), json.dumps(check, indent=1)
+    assert ("NCCL" in check["summary"]) == (gpus > 1)
+
+
+@pytest.mark.parametrize(
+    ("survivor", "status"),
+    [
+        (WorkerState(-9.0, -9.0, False), "passed"),
+        (WorkerState(-10.0, -10.0, False), "failed"),
+        (WorkerState(-9.0, -8.5, False), "failed"),
+        (WorkerState(math.nan, math.nan, False), "failed"),
+        (WorkerState(-9.0, -9.0, True), "failed"),
+    ],
+)
+def test_recovery_check_needs_a_survivor_with_every_update(survivor: WorkerState, status: str) -> None:
+    assert judge_recovery([survivor, WorkerState(-9.0, -9.0, True)], 2, 10, "NCCL").status == status
 
 
 @pytest.mark.gpu(simulated=True)

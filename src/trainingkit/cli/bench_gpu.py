@@ -21,7 +21,7 @@ from trainingkit.core.logging import set_verbose
 if TYPE_CHECKING:
     from trainingkit.gpu_check.report import CheckSpec, Report
 
-DEFAULT_MINUTES = 9.0
+DEFAULT_MINUTES = 11.0
 
 
 def bench_gpu(
@@ -34,9 +34,10 @@ def bench_gpu(
 ) -> int:
     """Check TrainingKit on this machine's GPUs, and print a short report to paste into a bug report.
 
-    Needs one GPU and uses two if it can. Needs neither root nor a network, and aims at five minutes. Each check runs in
-    its own processes, so the others continue if it fails, crashes or hangs. Four of them stream between two invited
-    hosts on loopback, under `train` and `launch`. The JSON file has all measurements and the workers' output.
+    Needs one GPU and uses up to three. Needs neither root nor a network, and aims at five minutes. Each check runs in
+    its own processes, so the others continue if it fails, crashes or hangs. One kills a worker and lets its replacement
+    join. Four stream between two invited hosts on loopback, under `train` and `launch`. The JSON file has all
+    measurements and the workers' output.
 
     Examples:
       trainingkit bench gpu
@@ -48,13 +49,13 @@ def bench_gpu(
     ----------
     only
         Checks, separated by commas: devices, training, precision, kernels, memory, shortage, resume, sharding,
-        train-21m, launch-21m, train-124m, launch-124m, and those of --all.
+        recovery, train-21m, launch-21m, train-124m, launch-124m, and those of --all.
     all_
         Also run bandwidth, int8, steps, compile and scripts, which mainly compare speeds. They need the lab.
     quick
         Use one codec and tiny tensors. The timings are then meaningless.
     minutes
-        Total time limit. A check that exceeds its share fails. Default: 9, or 18 with --all.
+        Total time limit. A check that exceeds its share fails. Default: 11, or 22 with --all.
     json_
         Write the report to this file.
     """

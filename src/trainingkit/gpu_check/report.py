@@ -31,6 +31,7 @@ class CheckSpec:
         min_gpus: With fewer GPUs, the check is skipped.
         shares_gpu: Whether its workers may share one GPU if there are no more.
         streams: For a check on two hosts, its command and the size of its model.
+        kills_worker: Whether it is the check of recovery, which also starts its own hosts.
     """
 
     time_share: int
@@ -39,6 +40,7 @@ class CheckSpec:
     min_gpus: int = 1
     shares_gpu: bool = False
     streams: tuple[str, str] | None = None
+    kills_worker: bool = False
 
 
 CHECKS = {
@@ -50,6 +52,7 @@ CHECKS = {
     "shortage": CheckSpec(2, "trainingkit.gpu_check.checks:check_shortage"),
     "resume": CheckSpec(3, "trainingkit.gpu_check.checks:check_resume", ranks=2),
     "sharding": CheckSpec(2, "trainingkit.gpu_check.checks:check_sharding", ranks=2, min_gpus=2),
+    "recovery": CheckSpec(8, kills_worker=True),
     "train-21m": CheckSpec(6, streams=("train", "21M")),
     "launch-21m": CheckSpec(6, streams=("launch", "21M")),
     "train-124m": CheckSpec(8, streams=("train", "124M")),

@@ -10,6 +10,7 @@ from pathlib import Path
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.status import ShowStatus, Status
 from trainingkit.device import find_cuda
+from trainingkit.gpu_check.recovery_check import check_recovery
 from trainingkit.gpu_check.report import OUTPUT_LINES, CheckResult, CheckSpec
 from trainingkit.gpu_check.streaming_checks import QUICK_SIZE, check_streaming
 from trainingkit.gpu_check.worker import CheckJob
@@ -49,6 +50,8 @@ def run_checks(
 def _run_check(spec: CheckSpec, gpus: int, limit_s: float, *, quick: bool) -> CheckResult:
     if gpus < spec.min_gpus:
         return CheckResult(status="skipped", summary=f"needs {spec.min_gpus} GPUs")
+    if spec.kills_worker:
+        return check_recovery(gpus, limit_s)
     if spec.streams is not None:
         entry, size = spec.streams
         if quick and size != "21M":  # It would repeat the smaller check.

@@ -6,27 +6,16 @@ with the first unless there is another. Loopback is too fast for "auto" to strea
 
 from __future__ import annotations
 
-import contextlib
 import json
-import os
-import re
-import subprocess
-import sys
 import tempfile
-import time
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import TypeVar
 
-import psutil
-
-from trainingkit.cluster.tunnel.invitation import INVITATION_VARIABLE
 from trainingkit.core import toml
 from trainingkit.core.units import format_bytes
-from trainingkit.gpu_check.report import OUTPUT_LINES, CheckResult, make_check_result
-
-T = TypeVar("T")
+from trainingkit.gpu_check.hosts import Host, JobFailed, list_gpus, quote_output, run_hosts
+from trainingkit.gpu_check.report import CheckResult, make_check_result
 
 JOB = "trainingkit.gpu_check.streamed_job"
 SIZE_VARIABLE = "TRAININGKIT_STREAMED_SIZE"
@@ -39,12 +28,6 @@ MAX_CPU_VALUES_PER_PARAMETER = 0.02
 MAX_PINNED_BYTES = 256_000_000
 """Half of the lowest limit that users of WSL2 report, because two ranks may share it."""
 MAX_LOSS_RATIO = 0.95
-INVITATION = re.compile(r"trainingkit join (\w+://\S+)\s")
-POLL_S = 0.05
-
-
-class _JobFailed(Exception):
-    """A host has exited with an error, or the time is up."""
 
 
 @dataclass(frozen=True)
@@ -92,114 +75,25 @@ class RankObservation:
     checksum: float
 
 
-class _Host:
-    """A command with its own folder and caches, which uses the GPUs with the given names."""
-
-    def __init__(self, folder: Path, gpus: Sequence[str], size: str) -> None:
-        folder.mkdir()
-        self.folder = folder
-        self.workers = len(gpus)
-        self._log = folder.with_suffix(".log")
-        self._log.touch()
-        self._process: subprocess.Popen[bytes] | None = None
-        self._variables = {
-            "CUDA_VISIBLE_DEVICES": ",".join(gpus),
-            "XDG_CACHE_HOME": f"{folder}-cache",  # The user's list of runs stays as it is.
-            SIZE_VARIABLE: size,
-            FOLDER_VARIABLE: str(folder),
-        }
-
-    @property
-    def exit_code(self) -> int | None:
-        return self._process and self._process.poll()
-
-    def start(self, arguments: Sequence[str], invitation: str = "") -> None:
-        inherited = {name: value for name, value in os.environ.items() if name != INVITATION_VARIABLE}
-        environment = inherited | self._variables | ({INVITATION_VARIABLE: invitation} if invitation else {})
-        with self._log.open("wb") as log:
-            self._process = subprocess.Popen(
-                [sys.executable, "-m", "trainingkit", *arguments],
-                cwd=self.folder,
-                env=environment,
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-            )
-
-    def read_output(self) -> str:
-        return self._log.read_text(encoding="utf-8", errors="replace")
-
-    def read_shareable_lines(self) -> list[str]:
-        """Return the output without the invitation."""
-        return [line for line in self.read_output().splitlines() if "tk1://" not in line]
-
-    def read_observations(self) -> list[RankObservation]:
-        return [RankObservation(**json.loads(path.read_bytes())) for path in self.folder.glob("observation-*.json")]
-
-    def kill(self) -> None:
-        if self._process is None or self._process.poll() is not None:
-            return
-        with contextlib.suppress(psutil.Error):
-            for child in psutil.Process(self._process.pid).children(recursive=True):
-                with contextlib.suppress(psutil.Error):
-                    child.kill()
-        self._process.kill()
-        self._process.wait()
-
-
 def check_streaming(entry: str, size: str, gpus: int, limit_s: float) -> CheckResult:
     """Run the job under `entry`, which is "train" or "launch", with a model of one of `SIZES`."""
-    visible = os.environ.get("CUDA_VISIBLE_DEVICES")
-    names = visible.split(",")[:gpus] if visible else [str(index) for index in range(gpus)]
+    names = list_gpus(gpus)
     with tempfile.TemporaryDirectory(prefix="trainingkit-streaming-", ignore_cleanup_errors=True) as folder:
-        first = _Host(Path(folder, "first"), names[:2], size)
-        second = _Host(Path(folder, "second"), names[-1:], size)
+        hosts = [
+            Host(path, own, {SIZE_VARIABLE: size, FOLDER_VARIABLE: str(path)})
+            for path, own in ((Path(folder, "first"), names[:2]), (Path(folder, "second"), names[-1:]))
+        ]
         try:
-            _run_job(entry, first, second, limit_s)
-            ranks = [*first.read_observations(), *second.read_observations()]
-            result = judge(entry, ranks, first.workers + second.workers, SIZES[size])
-        except _JobFailed as error:
+            run_hosts(_prepare_command(entry, hosts[0]), hosts, limit_s)
+            paths = [path for host in hosts for path in host.folder.glob("observation-*.json")]
+            ranks = [RankObservation(**json.loads(path.read_bytes())) for path in paths]
+            result = judge(entry, ranks, sum(host.workers for host in hosts), SIZES[size])
+        except JobFailed as error:
             result = CheckResult(status="failed", summary=str(error))
-        finally:
-            first.kill()
-            second.kill()
-        output = {host.folder.name: host.read_shareable_lines()[-OUTPUT_LINES:] for host in (first, second)}
-    return result.model_copy(update={"output": output})
+        return quote_output(result, hosts)
 
 
-def _run_job(entry: str, first: _Host, second: _Host, limit_s: float) -> None:
-    """Run both commands to their end. Raise `_JobFailed` if one fails or the time is up."""
-    deadline_s = time.monotonic() + limit_s
-
-    def wait_for(condition: Callable[[], T | None]) -> T:
-        while not (value := condition()):
-            for host in (first, second):
-                if host.exit_code:
-                    raise _JobFailed(
-                        f"the {host.folder.name} host exited with {host.exit_code}: {_find_error(first, second)}"
-                    )
-            if time.monotonic() > deadline_s:
-                raise _JobFailed(f"did not finish within {limit_s:.0f} s; --minutes raises the limit")
-            time.sleep(POLL_S)
-        return value
-
-    first.start(_prepare_command(entry, first))
-    invitation = wait_for(lambda: INVITATION.search(first.read_output()))[1]
-    second.start(["join", "--allow-code", "--workers", "1"], invitation)
-    wait_for(lambda: first.exit_code == second.exit_code == 0)
-
-
-def _find_error(*hosts: _Host) -> str:
-    """Return the line that most likely names the cause of a failure."""
-    lines = [line.strip() for host in hosts for line in host.read_shareable_lines() if line.strip()]
-    errors = [line for line in lines if "Error: " in line or line.startswith("error: ")]
-    for line in errors:
-        if "CUDA" in line or "memory" in line:  # The other ranks then report only a lost connection.
-            return line
-    return errors[0] if errors else "".join(lines[-1:])
-
-
-def _prepare_command(entry: str, host: _Host) -> list[str]:
+def _prepare_command(entry: str, host: Host) -> list[str]:
     """Write the first host's script or recipe, and return the arguments of its command."""
     from trainingkit.sync.auto.levels import LOCAL_STEP_LEVELS
 
