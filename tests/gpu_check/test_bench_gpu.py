@@ -150,7 +150,9 @@ def test_gpu_benchmark_passes_on_a_single_gpu(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("name", ["recovery", "train-21m"])
-@pytest.mark.parametrize("gpus", [pytest.param(count, marks=pytest.mark.gpu(count, simulated=True)) for count in (1, 2, 8)])
+@pytest.mark.parametrize(
+    "gpus", [pytest.param(count, marks=pytest.mark.gpu(count, simulated=True)) for count in (1, 2, 8)]
+)
 def test_checks_with_hosts_pass_on_any_number_of_gpus(tmp_path: Path, gpus: int, name: str) -> None:
     done = run_cli([*COMMAND, *NO_LIMIT, "--only", name], cwd=tmp_path, deadline_s=DEADLINE_S)
     check = read_checks(tmp_path)[name]
