@@ -11,8 +11,8 @@ import transformers
 from PIL import Image
 from torch.nn.functional import cross_entropy
 
-from ranks.cli import run_cli
-from ranks.faults import Fault
+from ranks import failpoints, until
+from ranks.cli import run_cli, start_cli
 from support.pretrained import tiny_image_model
 from support.small_runs import events
 from trainingkit.config.recipe import load_recipe
@@ -158,9 +158,15 @@ def assert_is_trained():
 @pytest.mark.long
 @pytest.mark.parametrize("codec", ["every(3)|all|int8", "all|int8"])
 def test_the_average_outlasts_a_kill_and_a_replay_of_the_journal(tmp_path, codec):
-    settings = (f"sync.codec={codec}", "journal.steps=squeezed", "run.folder=run")
+    settings = (f"sync.codec={codec}", "journal.steps=squeezed", "snapshot.every=18", "run.folder=run")
     words = ["train", "job.toml", "--workers", "2", *(f"--set={each}" for each in settings)]
-    assert run_cli(words, cwd=tmp_path, faults=[Fault(rank, STEPS - 2, "kill") for rank in (0, 1)]).code != 0
+    points = failpoints.Failpoints(tmp_path / "points")
+    points.arm("step.begin", STEPS - 2)
+    first = start_cli(words, cwd=tmp_path, env={failpoints.VARIABLE: str(points.folder)})
+    try:
+        until(lambda: points.waiting_pid("step.begin"), deadline_s=120, what="the last steps")
+    finally:
+        first.kill()
     ended = run_cli(["resume", "run"], cwd=tmp_path)
     assert ended.code == 0, ended.stderr
     assert "replay" in [event for _, event, _ in events(Path("run"))]
