@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import inspect
 import re
+from collections.abc import Sequence
 from enum import Enum
 from typing import TypeVar
 
@@ -125,7 +126,7 @@ def _is_position_table(embedding: nn.Module, path: str) -> bool:
     return bool(POSITIONS.search(f"{path} {type(embedding).__name__}"))
 
 
-def _first_convolution(model: nn.Module) -> list[nn.Module]:
+def _first_convolution(model: nn.Module) -> Sequence[nn.Module]:
     """Return the convolution that reads the raw input, unless the model's input consists of tokens."""
     modules = dict(model.named_modules())
     if any(isinstance(each, EMBEDDINGS) and not _is_position_table(each, path) for path, each in modules.items()):
