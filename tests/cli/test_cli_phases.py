@@ -304,6 +304,7 @@ def test_a_phase_changes_between_text_token_folders_and_mixes(command: Command, 
     table = derived(command, "--from", "b", "--data", "1:better.txt", "--data", f"1:{web}")
     assert not table["phase"]["continues_data"] and table["phase"]["earlier_sources"] == [0, 1]
     assert "samples continue" in succeed(command, "train", "--from", "b", "--data", web, "--steps", 1)
+    assert "new order" in succeed(command, "train", "--from", "b", "--set", "phase.continues_data=false", "--steps", 1)
     assert table["run"]["seed"] != load_run_recipe(RunFolder(Path("b"))).run.seed
 
 

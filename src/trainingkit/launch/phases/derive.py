@@ -20,7 +20,7 @@ from trainingkit.core import toml
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.section import check
-from trainingkit.launch.phases.earlier_run import EarlierRun
+from trainingkit.launch.phases.earlier_run import EarlierRun, absolute_location
 from trainingkit.launch.phases.inherited import given_settings, inherited_settings
 from trainingkit.launch.phases.model_config import with_context
 from trainingkit.trainer.setup.other_data import INPUT_FIELDS, open_with_tokenizer, require_same_inputs
@@ -43,7 +43,8 @@ def phase_table(name: str, overrides: Sequence[str]) -> toml.Table:
         ConfigError, DataError: If the settings or the data do not fit the snapshot.
     """
     given = given_settings(name, overrides)
-    earlier = EarlierRun.open(check(PhaseSection, given["phase"], field="phase"))
+    phase = check(PhaseSection, given["phase"], field="phase")
+    earlier = EarlierRun.open(phase)
     target = check(PretrainSection, given.pop("pretrain", {}), field="pretrain")
     config_changes = _take_config_changes(given, earlier)
     inherited = inherited_settings(earlier, name, given)
@@ -55,6 +56,8 @@ def phase_table(name: str, overrides: Sequence[str]) -> toml.Table:
     info = corpus.info
 
     derived: toml.Table = {"phase": _describe_start(earlier, info, recipe)}
+    if phase.continues_data is False:  # No single source continues either.
+        derived["phase"]["earlier_sources"] = []
     if "config" in recipe.model:
         config = json.loads(recipe.model["config"])
         trained_len = earlier.recipe.phase.longest_seq_len or earlier.info.seq_len or 0
@@ -148,7 +151,8 @@ def _match_sources(recipe: Recipe, earlier: Recipe, *, has_same_samples: bool) -
 
 def _identify_sources(recipe: Recipe) -> list[tuple[str, str | None]]:
     sources = recipe.data.get("sources") or [recipe.data]
-    return [(str(source.get("path")).rstrip("/"), source.get("subset")) for source in sources]
+    # A stored recipe has absolute paths, and the user may repeat them as relative ones.
+    return [(absolute_location(str(source.get("path"))).rstrip("/"), source.get("subset")) for source in sources]
 
 
 def _derive_training(
