@@ -93,6 +93,18 @@ def test_a_batch_that_the_ranks_do_not_divide_has_each_of_its_samples_once(
         assert all(1 <= len(batch) <= size for batches in weighted for batch in batches)
 
 
+@pytest.mark.parametrize("size", [2, 3, 4])
+def test_batch_norm_gets_no_micro_batch_of_one_sample(tmp_path: Path, size: int) -> None:
+    model = torch.nn.BatchNorm1d(1)
+    for samples in range(4, 24):
+        recipe = make_recipe(tmp_path, SHARD | {"batch.global": samples, "batch.size": size})
+        loaders: list[Any] = [ReplicaLoader(Words(), recipe, rank=r, world_size=2, model=model) for r in range(2)]
+        first, second = (rows_of(next(loader).micro_batches) for loader in loaders)
+        whole = next(Loader(Words(), samples, recipe.run.seed, threads=0))
+        assert sorted(row for batch in first + second for row in batch) == sorted(whole["input_ids"].tolist())
+        assert len(first) == len(second) and min(map(len, first + second)) >= 2
+
+
 def test_ranks_without_a_sample_take_a_filler(tmp_path: Path) -> None:
     recipe = make_recipe(tmp_path, SHARD | {"batch.global": 3})
     loaders: list[Any] = [ReplicaLoader(Words(), recipe, rank=rank, world_size=8) for rank in range(8)]

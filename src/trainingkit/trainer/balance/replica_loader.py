@@ -6,7 +6,8 @@ the same. With equal shares, the micro-batches are those that `Loader` yields on
 
 If the ranks do not divide `batch.global`, the first ones take one more sample each. It joins their micro-batches where
 that leaves their number equal. Otherwise all ranks run another micro-batch, which has no weight on those without one.
-With more ranks than samples, that is the step's only micro-batch.
+With more ranks than samples, that is the step's only micro-batch. BatchNorm may refuse a single sample, so outside a
+pipeline such a model runs fewer and larger micro-batches instead.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from trainingkit.data.batch import Divide, RankBatch, collate_for, read_samples
 from trainingkit.data.contract import Source
 from trainingkit.data.loader import Loader
 from trainingkit.data.prefetch import Prefetcher
+from trainingkit.models.batch_norm import has_batch_norm
 from trainingkit.parallel.pipeline import Pipeline
 from trainingkit.trainer.session.session import Session
 
@@ -71,6 +73,7 @@ class ReplicaLoader(Loader):
         super().__init__(source, 1, recipe.run.seed, rank, world_size, threads=section.threads, depth=section.depth)
         self._recipe = recipe
         self._pipeline = model if isinstance(model, Pipeline) else None
+        self._has_batch_norm = model is not None and has_batch_norm(model)
         self.resize(rank, world_size)
 
     def resize(self, rank: int, world_size: int) -> None:
@@ -132,8 +135,16 @@ class ReplicaLoader(Loader):
         return self._divide(offsets, count)
 
     @property
+    def _avoids_single_samples(self) -> bool:
+        """Whether BatchNorm needs two samples per micro-batch, and `batch.size` and the shares allow that."""
+        allows_two = self._recipe.batch.micro_size > 1 and self.batch_size > 0
+        return self._has_batch_norm and self._pipeline is None and allows_two
+
+    @property
     def _runs_remainder_apart(self) -> bool:
         """Whether another sample would exceed the size of a micro-batch, or change the shapes in a pipeline."""
+        if self._avoids_single_samples:
+            return False
         return self.remainder > 0 and (self._pipeline is not None or self._size == 1)
 
     def _uneven_offsets(self) -> list[np.ndarray]:
@@ -151,6 +162,8 @@ class ReplicaLoader(Loader):
         """Split this rank's samples into as many micro-batches as a rank of its replica with `most_samples` needs."""
         if self._pipeline is None:
             parts = math.ceil(most_samples / self._size)
+            if self._avoids_single_samples:  # All ranks of a replica have the same count, apart from the remainder.
+                parts = min(parts, max(1, self.counts[self.rank] // 2))
         else:  # A pipeline divides each batch further, and another batch would add another bubble.
             parts = max(1, round(most_samples / self._size))
         return [part.flatten() for part in np.array_split(offsets.reshape(-1, self.unit), parts)]
