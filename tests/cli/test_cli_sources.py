@@ -16,6 +16,7 @@ from trainingkit.core.records import EvalRecord, StepRecord, read_records
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.text.tokenizer import load_tokenizer
+from trainingkit.report.status import read_status
 
 SETTINGS = ("run.folder=run", "run.steps=5", "batch.global=8", "data.seq_len=32", "run.tune=false", "eval.samples=0")
 OPTIONS = [word for each in (*SETTINGS, "precision.compute=fp32") for word in ("--set", each)]
@@ -80,6 +81,7 @@ def test_one_epoch_of_a_stream_trains_on_all_its_text_also_across_a_resume(comma
     steps = read_steps()
     assert windows > 1.5 * len(source) and max(steps) == math.ceil(windows / 16)
     assert steps[max(steps) - 1][1] > steps[max(steps)][1] > 0
+    assert read_status(run).total_steps == max(steps)
 
     resumed_step = 2 * math.ceil(len(source) / 32)  # The estimated epoch ends before it.
     assert command("recover", "run", "--to-step", resumed_step).code == 0 and saved_step(run) == resumed_step

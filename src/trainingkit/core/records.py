@@ -34,6 +34,8 @@ EXPERTS_EVENT = "experts"
 
 `layers` has both figures for each layer.
 """
+LENGTH_EVENT = "length"
+"""The event whose `detail` corrects the `total_steps` of its attempt, as streamed text is counted."""
 
 
 @dataclass(frozen=True)

@@ -160,8 +160,7 @@ def _run_card(run: RunData, table: StepTable) -> Card:
     name, count = str(model.get("name") or model.get("kind") or "not recorded"), model.get("parameters")
     figure = f"{name} · {format_count(count)}" if isinstance(count, (int, float)) else name
     workers = start.world_size if start else len(run.ranks)
-    planned = start.total_steps if start else None
-    what = sentences.run_sentence(model, start.data if start else {}, workers, table.step_count, planned)
+    what = sentences.run_sentence(model, start.data if start else {}, workers, table.step_count, run.total_steps)
     last_step = int(table.step[-1]) if len(table) else 0
     early = next((e.text for e in reversed(run.events) if e.event == "early_stop"), "")
     end = sentences.ending_sentence(summary.ending(run), run.attempts, last_step, early)

@@ -16,6 +16,7 @@ from trainingkit.core import decisions, outcome, run_index, timeline
 from trainingkit.core.answers import Answers
 from trainingkit.core.outcome import Outcome
 from trainingkit.core.records import (
+    LENGTH_EVENT,
     USAGE_EVENT,
     EvalRecord,
     EventRecord,
@@ -99,6 +100,15 @@ class RunData:
     def last_start(self) -> StartRecord | None:
         """The start record of the latest attempt's lowest rank."""
         return next((start for start in self.starts if start.attempt == self.starts[-1].attempt), None)
+
+    @property
+    def total_steps(self) -> int | None:
+        """The latest known length of the run."""
+        start = self.last_start
+        if start is None:
+            return None
+        changes = [each for each in self.events if each.event == LENGTH_EVENT and each.attempt == start.attempt]
+        return max(changes, key=lambda each: each.step).detail.get("total_steps") if changes else start.total_steps
 
     @property
     def uses(self) -> dict[str, str]:

@@ -177,7 +177,7 @@ def _read_kit_status(run: RunFolder, data: RunData, table: StepTable, *, is_acti
     launched_s, pid = run_index.latest_launch(run)
     start = data.last_start
     step = max([*table.step[-1:].tolist(), start.start_step if start else 0])
-    total = start.total_steps if start else None
+    total = data.total_steps
     stepped_s, recent = (float(table.time_s[-1]) if len(table) else 0.0), table.step_s[-RECENT_STEPS:]
     now_s = BucketState.read(run).alive_s or time.time()  # Records from a bucket are up to a minute old.
     state: State

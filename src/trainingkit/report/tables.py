@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from trainingkit.core.decisions import LAYER_FORMAT, TUNED
-from trainingkit.core.records import EXPERTS_EVENT, HOSTS_EVENT, StartRecord
+from trainingkit.core.records import EXPERTS_EVENT, HOSTS_EVENT, LENGTH_EVENT, StartRecord
 from trainingkit.core.units import format_bytes, format_count
 from trainingkit.report.rundata import MAX_NAMES, RunData
 from trainingkit.report.sentences import format_timestamp
@@ -145,7 +145,7 @@ def formats_table(run: RunData) -> Table | None:
 
 def events_table(run: RunData) -> Table:
     """List events such as snapshots, skipped steps and resumes in order."""
-    events = (event for event in run.events if event.event not in (EXPERTS_EVENT, HOSTS_EVENT))
+    events = (event for event in run.events if event.event not in (EXPERTS_EVENT, HOSTS_EVENT, LENGTH_EVENT))
     rows = ((format_timestamp(e.time_s), str(e.step), str(e.event).replace("_", " "), str(e.text)) for e in events)
     return _truncated_table("Events", ("when", "step", "event", "what happened"), rows, "No event was recorded.")
 

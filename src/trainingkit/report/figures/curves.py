@@ -13,7 +13,7 @@ from typing import Any
 
 import numpy as np
 
-from trainingkit.core.records import EXPERTS_EVENT, HOSTS_EVENT, SPEED_EVENT, USAGE_EVENT, EventRecord
+from trainingkit.core.records import EXPERTS_EVENT, HOSTS_EVENT, LENGTH_EVENT, SPEED_EVENT, USAGE_EVENT, EventRecord
 from trainingkit.report import steptable
 from trainingkit.report.figures import style
 from trainingkit.report.figures.style import Figure, axes, label, numbers
@@ -44,7 +44,7 @@ _STYLES = {
     "snapshot": ("#7f7f7f", "triangle-up"),
 }
 """The kinds of marks that have their own color and symbol, most important first."""
-_UNMARKED = (EXPERTS_EVENT, HOSTS_EVENT, SPEED_EVENT, USAGE_EVENT, "batch", "catch_up")
+_UNMARKED = (EXPERTS_EVENT, HOSTS_EVENT, LENGTH_EVENT, SPEED_EVENT, USAGE_EVENT, "batch", "catch_up")
 """Routine notices, which would repeat at every change of hosts."""
 _LEGEND_NAMES = {"rung": "compression level", "join": "joined", "leave": "failed or left", "preempted": "stopped"}
 _MARK_AXIS = {"overlaying": "y", "range": [0, 1], "visible": False, "fixedrange": True}

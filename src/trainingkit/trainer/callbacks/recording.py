@@ -28,6 +28,7 @@ from trainingkit.config.local_settings import flatten
 from trainingkit.core import timeline
 from trainingkit.core.files import write_atomic
 from trainingkit.core.records import (
+    LENGTH_EVENT,
     PHASES,
     EvalRecord,
     EventRecord,
@@ -71,6 +72,7 @@ class Recorder(Callback):
         self._run = run
         self._describe = describe
         self._start = describe()
+        self._total_steps = self._start.total_steps
         self._on_error = on_error
         self._writer: RecordWriter | None = None
 
@@ -84,10 +86,17 @@ class Recorder(Callback):
         if start.attempt != self._start.attempt:
             self._close()
             self._start = start
+            self._total_steps = start.total_steps
             self._write(start)
 
     def on_step_end(self, kit: RunContext, metrics: StepMetrics) -> None:
-        """Record this rank's part of the step."""
+        """Record this rank's part of the step, and the run's length if that has changed."""
+        total = kit.config.run.steps
+        if total != self._total_steps:
+            self._total_steps = total
+            text = f"The run now has {total} steps."
+            detail = {"total_steps": total}
+            self._write(EventRecord(self._start.attempt, metrics.step, time.time(), LENGTH_EVENT, text, detail))
         self._write(
             StepRecord(
                 attempt=self._start.attempt,
