@@ -64,8 +64,9 @@ def test_no_other_setting_leads_to_them(data):
 
 def test_the_home_folder_offers_nothing(home, monkeypatch):
     monkeypatch.chdir(home)
-    with pytest.raises(ConfigError):
+    with pytest.raises(ConfigError) as refusal:
         join({"path": "/x/diary.txt"})
+    assert str(home / "diary.txt") in refusal.value.found
     assert join({"path": "/x/diary.txt"}, "data.path=diary.txt")["path"] == "diary.txt"
 
 

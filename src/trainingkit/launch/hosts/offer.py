@@ -339,10 +339,13 @@ def _missing_input(key: str, path: Path, *, can_share: bool) -> ConfigError:
     if key in MODEL_SETTINGS or (can_share and key in DATA_SETTINGS):
         option = "--share-model" if key in MODEL_SETTINGS else "--share-data"
         advice += f" To download it instead, start the first host with --invite {option}."
+    found = f"no copy in {Path.cwd()}"
+    if (copy := find_moved(path, [Path.cwd()])) is not None:  # `may_read` has refused it.
+        found = f"only {str(copy)!r}, which an invited host reads only if you name it"
     return ConfigError(
         f"Cannot find {path.name!r} on this host.",
         field=key,
-        found=f"no copy in {Path.cwd()}; the first host reads {str(path)!r}",
+        found=f"{found}; the first host reads {str(path)!r}",
         next_step=advice,
     )
 
