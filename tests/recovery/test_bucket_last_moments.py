@@ -20,7 +20,7 @@ from trainingkit.config.recipe import Recipe, save_recipe
 from trainingkit.core import exitcodes, toml
 from trainingkit.core.bucket_state import BucketState, run_url
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch import start
+from trainingkit.launch import extension, start
 from trainingkit.recovery import Snapshots
 from trainingkit.recovery.bucket import KeptSteps, Uploads, refresh, uploading
 from trainingkit.recovery.bucket.objects import RemoteRun, new_job_name
@@ -152,3 +152,10 @@ def test_a_damaged_tokenizer_does_not_stop_a_resume(
         bucket.put(key, bucket.get(key)[:20])
     assert safe_steps(bucket) == [2]
     assert (on_empty_machine(bucket).root / "preprocessing/tokenizer.json").is_file() == bool(copies_left)
+
+
+def test_the_advice_to_train_longer_names_the_url(bucket: Bucket, run: RunFolder, snapshots: Snapshots) -> None:
+    data = {"kind": "corpus", "path": "text.txt", "seq_len": 16}
+    table = {"run": {"steps": 2}, "model": {"kind": "llama"}, "batch": {"global": 4}, "data": data}
+    save_recipe(run, Recipe.model_validate(table))
+    assert extension.extension_command(run) == f"trainingkit resume s3://{bucket.name}/run --tokens 256"
