@@ -238,7 +238,8 @@ class Loop:
         events = self.events
         runtime.weights.after_step(any_has_findings=result.control.findings > 0)
         state.step += 1
-        follow_epoch_length(state, self.session.data_ranks)
+        if state.config.run.epochs is not None:
+            follow_epoch_length(state, self.session.data_ranks)
         state.skipped_in_a_row = 0 if result.committed else state.skipped_in_a_row + 1
         if result.committed and not result.is_hidden:
             state.skipped_means_in_a_row = 0

@@ -111,6 +111,7 @@ class StepEngine:
         self._faults = faults
         self._state = state
         self._session = session
+        self._is_elastic = session.is_elastic
         self._sync = sync
         self._buffers = buffers
         self._statistics = statistics
@@ -171,7 +172,8 @@ class StepEngine:
         """
         retry: Retry | None = None
         while True:
-            with NULL_CONTEXT if retry is None else retry.context(), self._session.timed_step():
+            timing = self._session.timed_step() if self._is_elastic else NULL_CONTEXT
+            with NULL_CONTEXT if retry is None else retry.context(), timing:
                 if retry is not None and retry.is_alone:
                     self._accumulator.begin_step(self._local, is_retry=True)
                 elif self.between_steps:
@@ -224,7 +226,8 @@ class StepEngine:
         if self._statistics.is_active and not self._accumulator.kind.is_local:
             self._sum_statistics()
         self._session.check_peers(exchanged=not self._accumulator.has_own_gradient)
-        if not self._accumulator.kind.is_local:  # In a local step, `NeighborGuard` asks the ranks that NCCL connects.
+        # In a local step, `NeighborGuard` asks the ranks that NCCL connects.
+        if self._is_elastic and not self._accumulator.kind.is_local:
             self._session.vote_on_collectives()
         attempt = Attempt(
             step=state.step + 1,
@@ -285,7 +288,8 @@ class StepEngine:
             clock.move("update", "stall", stats.waited_s)
         for phase, seconds in stats.exposed.items():
             clock.move("stall", phase, seconds)
-        self._end_statistics(is_committed=not is_skipped)
+        if self._statistics.is_active:
+            self._end_statistics(is_committed=not is_skipped)
         self._accumulator.reset_totals()
         if skip_reason is not None:
             self._buffers.discard_backup()
@@ -318,8 +322,6 @@ class StepEngine:
         )
 
     def _end_statistics(self, *, is_committed: bool) -> None:
-        if not self._statistics.is_active:
-            return
         if not self._accumulator.kind.is_local:
             self._statistics.end_step(is_committed=is_committed, lag=None)
             return
@@ -398,7 +400,8 @@ class StepEngine:
         previous = self._accumulator.kind
         hidden = self._hidden if self._hidden is not None and self._hidden.is_next else None
         # In a hidden step, the broadcast would queue behind the messages in flight.
-        if hidden is None and self._buffers.must_align(is_local=self._sync.local_steps):
+        may_align = hidden is None and not self._channel.single_process
+        if may_align and self._buffers.must_align(is_local=self._sync.local_steps):
             with self._clock.phase("stall"):
                 self._buffers.align()
         if previous.is_hidden:  # if this step is not hidden too, `begin` waits for the exchange in flight
