@@ -161,7 +161,7 @@ class Loop:
         """Set up what depends on the restored state."""
         state = self.state
         session = self.session
-        follow_epoch_length(state, session.data_ranks)
+        follow_epoch_length(state, session)
         self._load_batch_skipper()
         self._memory = MemoryAccounting(
             state.model,
@@ -238,8 +238,7 @@ class Loop:
         events = self.events
         runtime.weights.after_step(any_has_findings=result.control.findings > 0)
         state.step += 1
-        if state.config.run.epochs is not None:
-            follow_epoch_length(state, self.session.data_ranks)
+        follow_epoch_length(state, self.session)
         state.skipped_in_a_row = 0 if result.committed else state.skipped_in_a_row + 1
         if result.committed and not result.is_hidden:
             state.skipped_means_in_a_row = 0

@@ -292,7 +292,7 @@ class StepEngine:
             self._end_statistics(is_committed=not is_skipped)
         self._accumulator.reset_totals()
         if skip_reason is not None:
-            self._buffers.discard_backup()
+            skip_reason = self._end_skipped_step(skip_reason, is_alone=stats.alone)
         if not (self._accumulator.kind.is_local and self.next_is_local):
             earlier_suspects = self._control.suspect if self._accumulator.kind.is_local else 0.0
             self._control = self._take_control()
@@ -304,8 +304,6 @@ class StepEngine:
             raise detached_loss_error("every rank")
         if self._faults is not None and self._control.suspect:
             self._faults.watch()
-        if skip_reason is not None and stats.alone:
-            skip_reason += " on this rank; the others continue"
         return StepResult(
             loss=attempt.loss,
             tokens=attempt.tokens,
@@ -320,6 +318,11 @@ class StepEngine:
             factors=state.clipper.factors,
             is_hidden=self._accumulator.kind.is_hidden,
         )
+
+    def _end_skipped_step(self, reason: str, *, is_alone: bool) -> str:
+        """Release the backup of the buffers, and return the reason as the user is told it."""
+        self._buffers.discard_backup()
+        return f"{reason} on this rank; the others continue" if is_alone else reason
 
     def _end_statistics(self, *, is_committed: bool) -> None:
         if not self._accumulator.kind.is_local:

@@ -410,7 +410,7 @@ class MembershipChanges:
     def _restore_data_position(self) -> None:
         if self._pass != _Pass.NONE:
             self._state.position.move_to(self._worker.progress.position)
-            follow_epoch_length(self._state, self._loop.session.data_ranks)
+            follow_epoch_length(self._state, self._loop.session)
 
 
 def reshard(loader: Any, session: Session) -> None:
