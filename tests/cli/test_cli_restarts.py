@@ -10,6 +10,8 @@ from cli_witness import used
 
 from ranks import Fault
 from ranks.cli import Finished, run_cli
+from trainingkit.cli.recipe_options import recipe_overrides
+from trainingkit.config.recipe import read_recipe
 from trainingkit.core import decisions
 from trainingkit.core.outcome import Outcome
 from trainingkit.core.runfolder import RunFolder
@@ -27,6 +29,14 @@ def check_success(finished: Finished) -> Finished:
 def test_restarts_with_one_worker_are_reported_as_ineffective(command, tmp_path: Path) -> None:
     finished = command("train", recipe(tmp_path, workers=1, steps=1), "--set", "run.restarts=1")
     assert finished.code == 0 and "`run.restarts` has no effect with one worker" in finished.stdout
+
+
+@pytest.mark.parametrize(("own", "settings", "expected"), [(8, [], 8), (0, [], 2), (8, ["run.restarts=1"], 1)])
+def test_range_of_workers_never_lowers_the_restarts_of_a_recipe(tmp_path: Path, own, settings, expected) -> None:
+    path = tmp_path / "job.toml"
+    path.write_text(f'extends = "quickstart"\n[run]\nrestarts = {own}\n')
+    overrides = recipe_overrides(str(path), workers="2:4", settings=settings)
+    assert read_recipe(str(path), overrides).run.restarts == expected
 
 
 def test_killed_worker_is_restarted(tmp_path: Path) -> None:

@@ -106,7 +106,7 @@ def recipe_overrides(
         *([] if task is None else [f"data.task={task}"]),
         *phase_overrides(from_run, step),
         *plan_overrides(plan, hosts),
-        *run_overrides(workers=workers, grace=grace, tune=tune, settings=settings),
+        *run_overrides(workers=workers, grace=grace, tune=tune, settings=settings, recipe=recipe),
     ]
 
 
@@ -126,13 +126,18 @@ def phase_overrides(from_run: str | None, step: int | None) -> list[str]:
 
 
 def run_overrides(
-    *, workers: int | str | None, grace: str | None = None, tune: bool = True, settings: Sequence[str] | None
+    *,
+    workers: int | str | None,
+    grace: str | None = None,
+    tune: bool = True,
+    settings: Sequence[str] | None,
+    recipe: str | None = None,
 ) -> list[str]:
     """Translate the options that apply to recipes and scripts alike."""
     from trainingkit.core.units import parse_seconds
 
     return [
-        *workers_overrides(workers),
+        *workers_overrides(workers, recipe),
         *([] if grace is None else [f"run.grace_s={parse_seconds(grace, field='--grace')}"]),
         *([] if tune else ["run.tune=false"]),
         *(settings or []),
@@ -151,8 +156,8 @@ def path_overrides(paths: Mapping[str, str | Sequence[str] | None]) -> list[str]
     return as_overrides(settings)
 
 
-def workers_overrides(workers: int | str | None) -> list[str]:
-    """Translate `--workers N` or `--workers MIN:MAX`. A range allows MAX - MIN restarts."""
+def workers_overrides(workers: int | str | None, recipe: str | None = None) -> list[str]:
+    """Translate `--workers N` or `--workers MIN:MAX`. A range allows MAX - MIN restarts, unless `recipe` has more."""
     if workers is None:
         return []
     if isinstance(workers, int) or workers.isdecimal():
@@ -167,7 +172,18 @@ def workers_overrides(workers: int | str | None) -> list[str]:
             next_step="For example: --workers 4",
         )
     minimum, maximum = int(match[1]), int(match[2])
-    return [f"workers={maximum}", f"run.min_workers={minimum}", f"run.restarts={maximum - minimum}"]
+    restarts = max(maximum - minimum, 0 if recipe is None else _read_restarts(recipe))
+    return [f"workers={maximum}", f"run.min_workers={minimum}", f"run.restarts={restarts}"]
+
+
+def _read_restarts(recipe: str) -> int:
+    """Return the `run.restarts` that a recipe sets or inherits, or 0. The recipe has not been validated yet."""
+    from trainingkit.config.recipe import bundled_recipes, find_recipe
+    from trainingkit.core import toml
+
+    run = toml.load(find_recipe(recipe), named=bundled_recipes()).get("run")
+    restarts = run.get("restarts") if isinstance(run, dict) else None
+    return restarts if isinstance(restarts, int) else 0
 
 
 def plan_overrides(path: str | None, hosts: int = 1) -> list[str]:

@@ -168,7 +168,7 @@ def resume(
     from trainingkit.launch.extension import token_overrides
     from trainingkit.launch.start import resume_run
 
-    overrides = [*token_overrides(folder, tokens), *workers_overrides(workers), *(set_ or [])]
+    overrides = [*token_overrides(folder, tokens), *workers_overrides(workers, str(folder.recipe)), *(set_ or [])]
     if new_invitation:
         resumed_recipe(folder, overrides)  # A refused setting must leave the invitation as it was.
         multi_host = _renew_invitation(folder, earlier, given)
