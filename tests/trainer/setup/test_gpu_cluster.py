@@ -14,6 +14,7 @@ import torch
 import torch.distributed as dist
 
 from ranks import Context, Pool
+from trainingkit.cluster import backends
 from trainingkit.cluster.backends import WITH_NCCL
 from trainingkit.cluster.groups import new_group
 from trainingkit.cluster.messages import reduce_max
@@ -46,7 +47,10 @@ def test_describe_cluster_returns_none_for_an_unknown_gpu() -> None:
 def measure_on(context: Context, hosts: str) -> tuple[list[RankGpu], list[PairLink]]:
     """Probe the GPUs and their links, with each rank on the host that its character in `hosts` names."""
     effort = ProbeEffort(pings=3, max_bytes=1, transfers=1)
-    with mock.patch.multiple(auto_parallel, host_key=lambda: hosts[context.rank], LINK_PROBE_EFFORT=effort):
+    with (
+        mock.patch.object(backends, "host_key", lambda: hosts[context.rank]),
+        mock.patch.object(auto_parallel, "LINK_PROBE_EFFORT", effort),
+    ):
         return auto_parallel.measure_gpus(context.group, torch.device("cuda", 0))
 
 

@@ -24,7 +24,7 @@ from typing import Any, NamedTuple
 import torch
 import torch.distributed as dist
 
-from trainingkit.cluster.machine import host_key
+from trainingkit.cluster.backends import HostSoftware
 from trainingkit.cluster.messages import all_gather_json, broadcast_json
 from trainingkit.cluster.probe.collectives import PairLink, ProbeEffort, measure_neighbors
 from trainingkit.cluster.probe.inventory import probe_cluster
@@ -192,7 +192,8 @@ class RankGpu(NamedTuple):
 
 def measure_gpus(group: dist.ProcessGroup, device: torch.device) -> tuple[list[RankGpu], list[PairLink]]:
     """Return each rank's GPU, and the links between consecutive hosts. All ranks must call this."""
-    gpus = [RankGpu(*each) for each in all_gather_json([host_key(), gpu_name(device), total_bytes(device)], group)]
+    host = HostSoftware.of_this_host(device).key  # Invited hosts on one machine have no NCCL between them.
+    gpus = [RankGpu(*each) for each in all_gather_json([host, gpu_name(device), total_bytes(device)], group)]
     return gpus, measure_neighbors(group, [gpu.host for gpu in gpus], device, LINK_PROBE_EFFORT)
 
 
