@@ -34,7 +34,7 @@ TCP_PAYLOAD = 0.956
 UNTIMED_STEPS = 2
 """The first step compiles, and the second rebuilds DDP's buckets."""
 TIMED_STEPS = 5
-BUDGETS = (1.6, 2.0)
+BUDGETS = (1.45, 1.6, 2.0)
 """The recipe's steps as multiples of the loop's. A schedule depends on its length, so each is a run of its own."""
 DEADLINE_S = 3600.0
 NO_PAGE_FAULTS = {"MALLOC_MMAP_MAX_": "0"}
