@@ -29,6 +29,7 @@ _ATTRIBUTE = "_trainingkit_forward"
 class Slot(enum.IntEnum):
     """The position of a wrapper, from innermost to outermost. A slot holds one wrapper."""
 
+    DISTINCT_ROWS = -21
     STATISTICS = -20
     SOFT_LABELS = -15
     EXPERT_LOAD = -11
