@@ -36,3 +36,20 @@ def upgrade_parameter_state(stored: Mapping[str, Any], algorithm: str | None) ->
     if algorithm == "adamw" and "momentum_buffer" in stored:
         return {}  # AdamW cannot use a first moment without the second, so it restarts both.
     return dict(stored)
+
+
+def upgrade_rank_optimizer(stored: Mapping[str, Any], sources: Sequence[tuple[int, str]]) -> dict[str, Any]:
+    """Reorder and convert the optimizer state that a script's checkpoint has for each rank under local steps.
+
+    Args:
+        sources: For each of today's parameters, its place in the stored lists and today's algorithm.
+    """
+    kind, shapes = stored["layout"]
+    states = []
+    sharded = []
+    for place, algorithm in sources:
+        state = stored["state"][place]
+        is_sharded = {name: name in stored["sharded"][place] for name in state}
+        states.append(upgrade_parameter_state(state, algorithm))
+        sharded.append([name for name, flag in upgrade_parameter_state(is_sharded, algorithm).items() if flag])
+    return {"layout": [kind, [shapes[place] for place, _ in sources]], "state": states, "sharded": sharded}

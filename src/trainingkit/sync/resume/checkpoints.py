@@ -24,6 +24,7 @@ from trainingkit.compat.ddp import ddp_process_group
 from trainingkit.compat.tensors import local_tensor
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.logging import LOG
+from trainingkit.optim.earlier_groups import earlier_parameters
 from trainingkit.sync.alignment import persistent_buffers
 from trainingkit.sync.auto.levels import PLAIN
 from trainingkit.sync.codec_setting import AUTO_CODEC
@@ -34,6 +35,7 @@ from trainingkit.sync.local_steps.merge_optimizers import optimizer_parameters
 from trainingkit.sync.local_steps.state import final_model
 from trainingkit.sync.resume.rank_states import Converted, Place, RankStates, State, convert
 from trainingkit.sync.script.steps import ScriptModel, StepListener, StepTracker, calling_scaler
+from trainingkit.upgrade.optimizer_groups import upgrade_rank_optimizer
 from trainingkit.upgrade.sync_states import FLAT_CHECKPOINT
 
 FINGERPRINT_ELEMENTS = 16
@@ -288,8 +290,8 @@ def _fingerprint(weights: Mapping[str, Tensor], like: Mapping[str, Tensor]) -> s
     return combined_digest(tensor_digest(weights[n][:FINGERPRINT_ELEMENTS].to(like[n].dtype)) for n in names)
 
 
-def _describe_optimizer(optimizer: Optimizer) -> list[Any]:
-    return [type(optimizer).__name__, [list(parameter.shape) for parameter in optimizer_parameters(optimizer)]]
+def _describe_optimizer(optimizer: Optimizer, parameters: list[nn.Parameter]) -> list[Any]:
+    return [type(optimizer).__name__, [list(parameter.shape) for parameter in parameters]]
 
 
 def _list_keys(packed: Mapping[str, Any]) -> list[Any]:
@@ -306,17 +308,33 @@ def _copy_optimizer_state(optimizer: Optimizer | None) -> State | None:
     if not any(states):
         return None
     return {
-        "layout": _describe_optimizer(optimizer),
+        "layout": _describe_optimizer(optimizer, optimizer_parameters(optimizer)),
+        "group_sizes": [len(group["params"]) for group in optimizer.param_groups],
         "state": on_host([{name: local_tensor(value) for name, value in each.items()} for each in states], copy=True),
         "sharded": [[name for name, value in each.items() if local_tensor(value) is not value] for each in states],
     }
+
+
+def _in_current_groups(optimizer: Optimizer, saved: State) -> State:
+    """Convert a result of `_copy_optimizer_state` if `trainingkit.muon` has regrouped its parameters since."""
+    earlier = earlier_parameters(optimizer)
+    parameters = optimizer_parameters(optimizer)
+    # A state with group sizes has today's groups. Shapes alone could not tell, since two tables may have the same.
+    if "group_sizes" in saved or set(earlier) != set(parameters):
+        return saved
+    if saved["layout"] != _describe_optimizer(optimizer, earlier):
+        return saved
+    places = {parameter: place for place, parameter in enumerate(earlier)}
+    sources = [(places[each], group["algorithm"]) for group in optimizer.param_groups for each in group["params"]]
+    return upgrade_rank_optimizer(saved, sources)
 
 
 def _load_optimizer_state(model: ScriptModel, saved: State) -> None:
     """Load a result of `_copy_optimizer_state`, and keep the optimizer's current hyperparameters."""
     optimizer = model.optimizer
     assert optimizer is not None
-    if saved["layout"] != _describe_optimizer(optimizer):
+    saved = _in_current_groups(optimizer, saved)
+    if saved["layout"] != _describe_optimizer(optimizer, optimizer_parameters(optimizer)):
         LOG.warning("This rank's optimizer state was not restored, because the optimizer or its parameters differ.")
         return
     packed, states = optimizer.state_dict(), on_host(saved["state"], copy=True)
