@@ -69,6 +69,22 @@ def test_journal_is_replayed_with_the_groups_that_wrote_it(tmp_path: Path, name:
 
 
 @pytest.mark.long
+def test_journal_is_replayed_if_a_group_has_disappeared(tmp_path: Path) -> None:
+    """With the embedding and the head frozen, the experts were alone in AdamW's group with decay."""
+    run = shutil.copytree(SAVED, tmp_path / "copy") / "jamba-frozen"
+    shutil.rmtree(snapshot(run, 4))
+
+    resume(run)
+
+    assert [record["step"] for record in read_steps(run) if record["attempt"] > 1] == [5]
+    expected = tensors_of(SAVED / run.name, 4)[f"model/{EXPERTS}"]
+    torch.testing.assert_close(tensors_of(run, 4)[f"model/{EXPERTS}"], expected, rtol=0, atol=1e-5)
+    groups = json.loads((snapshot(run, 5) / "rank-0.json").read_text())["training"]["optimizer"]["groups"]
+    settings = [(group["algorithm"], group["lr"], group["weight_decay"]) for group in groups]
+    assert settings == [("muon", 0.02, 0.1), ("adamw", 0.003, 0.0)]
+
+
+@pytest.mark.long
 @pytest.mark.parametrize(
     ("name", "layout"), [("jamba-whole", "parallel.shard=2"), ("jamba-shards", "parallel.shard=1")]
 )

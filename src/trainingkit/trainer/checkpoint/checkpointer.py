@@ -109,7 +109,7 @@ class Checkpointer:
         self._model = state.local_model
         self._parallel = state.parallel
         self._optimizer = state.optimizer
-        self.stored_groups = StoredGroups(state.local_model, state.optimizer)
+        self.stored_groups = StoredGroups(state.local_model, state.optimizer, state.rate)
         self._rate = state.rate
         self.without_sync_state: LocatedSnapshot | None = None
         self._sync = sync

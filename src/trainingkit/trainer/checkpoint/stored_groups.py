@@ -17,19 +17,22 @@ from trainingkit.optim.roles import is_grouped_by_role
 from trainingkit.recovery.journal import MARK
 from trainingkit.recovery.training_state import parameter_group_names, unwrap_model
 from trainingkit.trainer.checkpoint.rank_state import RestoredState
-from trainingkit.upgrade.optimizer_groups import upgrade_parameter_state
+from trainingkit.trainer.state.lr_schedule import LrSchedule, RecipeSchedule
+from trainingkit.upgrade.optimizer_groups import upgrade_group, upgrade_parameter_state
 
 
 class StoredGroups:
     """Moves an optimizer's parameters into the groups of a snapshot, and back."""
 
-    def __init__(self, model: nn.Module, optimizer: Optimizer) -> None:
+    def __init__(self, model: nn.Module, optimizer: Optimizer, rate: LrSchedule | None) -> None:
         self._model = model
         self._optimizer = optimizer
-        self._own_members: list[list[nn.Parameter]] | None = None
+        self._rate = rate
+        self._own_groups: list[dict[str, Any]] = []
+        self._own_peaks: list[float] = []
 
     def enter(self, state: Mapping[str, Any], restored: RestoredState) -> RestoredState:
-        """Take the snapshot's groups if a journal may follow it, and if only their members differ.
+        """Take the snapshot's groups if a journal may follow it, and if they group the same parameters differently.
 
         Args:
             state: This rank's JSON state in the snapshot.
@@ -46,24 +49,35 @@ class StoredGroups:
         own_names = parameter_group_names(module, self._optimizer)
         stored_names = [group["params"] for group in stored]
         has_same_parameters = set().union(*own_names) == set().union(*stored_names)
-        # The learning-rate schedule knows each group by its index.
-        has_same_groups = [each.get("algorithm") for each in groups] == [each.get("algorithm") for each in stored]
-        if own_names == stored_names or not (has_same_parameters and has_same_groups):
+        if own_names == stored_names or not has_same_parameters:
             return restored
-        self._own_members = [group["params"] for group in groups]
+        # A script's scheduler has a fixed number of groups.
+        if len(stored) != len(groups) and not isinstance(self._rate, RecipeSchedule | None):
+            return restored
+        self._own_groups = list(groups)
         parameters = dict(module.named_parameters())
-        for group, names in zip(groups, stored_names, strict=True):
-            group["params"] = [parameters[name] for name in names]
+        own_settings = {group.get("algorithm"): group for group in groups}
+        groups[:] = [
+            own_settings.get(group.get("algorithm"), {}) | {"params": [parameters[name] for name in group["params"]]}
+            for group in stored
+        ]
+        if isinstance(self._rate, RecipeSchedule):  # The journal has each step's rates, so these are never used.
+            self._own_peaks = self._rate.replace_peaks([0.0] * len(groups))
         return replace(restored, rest={**restored.rest, "optimizer": {**restored.rest["optimizer"], "groups": stored}})
 
     def leave(self) -> bool:
         """Return the parameters to today's groups, and convert their state. Return whether any had moved."""
-        if self._own_members is None:
+        if not self._own_groups:
             return False
+        groups = self._optimizer.param_groups
         state = self._optimizer.state
-        for group, members in zip(self._optimizer.param_groups, self._own_members, strict=True):
-            group["params"] = members
-            for parameter in filter(state.__contains__, members):
-                state[parameter] = upgrade_parameter_state(state[parameter], group.get("algorithm"))
-        self._own_members = None
+        for group in self._own_groups:
+            algorithm = group.get("algorithm")
+            group.update(upgrade_group(groups, group["params"], algorithm))
+            for parameter in filter(state.__contains__, group["params"]):
+                state[parameter] = upgrade_parameter_state(state[parameter], algorithm)
+        groups[:] = self._own_groups
+        self._own_groups = []
+        if isinstance(self._rate, RecipeSchedule):
+            self._rate.replace_peaks(self._own_peaks)
         return True

@@ -122,6 +122,13 @@ class RecipeSchedule:
         """Change the samples in each of the following updates."""
         self._batch = batch
 
+    def replace_peaks(self, peaks: list[float]) -> list[float]:
+        """Set the peak rate of each group after the optimizer's groups have changed. Return the previous rates."""
+        previous = self._peaks
+        self._peaks = peaks
+        self._set_learning_rates()
+        return previous
+
     def set_total(self, total: int, *, batch: int | None = None) -> None:
         """Change the number of updates in the whole run, and the samples in each of the remaining ones."""
         self._total, self._batch = total, batch or self._batch
