@@ -107,6 +107,21 @@ def test_load_balancing_loss_applies_only_to_the_training_of_new_runs(is_on):
     assert load_run_recipe(stored).build_model(info).config.output_router_logits == is_on
 
 
+def test_each_expert_moves_at_the_rate_of_muon():
+    recipe = load_recipe("pretrain", [*write_moe_config(), "optimizer.weight_decay=0", "optimizer.lr=1e-5"])
+    model = recipe.build_model(recipe.data_section().open().info)
+    optimizer = recipe.optimizer_section().build(model)
+    experts = [parameter for name, parameter in model.named_parameters() if ".experts." in name]
+    before = [parameter.detach().clone() for parameter in experts]
+    ids = torch.randint(270, (8, 16))
+    model.train()(ids, labels=ids).loss.backward()
+    optimizer.step()
+    # Gate, up and down are square. Muon brings the large singular values of each to about 1, times its rate.
+    updates = torch.cat([(after - start).view(-1, 16, 16) for after, start in zip(experts, before, strict=True)])
+    norms = torch.linalg.matrix_norm(updates.detach(), ord=2) / recipe.optimizer_section().muon_lr
+    assert norms.tolist() == pytest.approx([1] * 2 * 4 * 3, abs=0.3)
+
+
 def test_experts_that_cannot_be_balanced_get_a_warning(command):
     _, output = dry_run(command, "train", "pretrain", *make_set_options(*write_moe_config(router_aux_loss_coef=0.0)))
     assert "The experts are not balanced" in output

@@ -129,7 +129,8 @@ def recipe(job: Job) -> Recipe:
     return Recipe(
         **settings,
         workers=case.ranks,
-        model={"kind": "hf", "path": str(job.pretrained)},
+        # All entry points share one oracle, which has transformers' balancing loss.
+        model={"kind": "hf", "path": str(job.pretrained), "balance_experts": False},
         data={
             "kind": "python",
             "ref": f"{workloads.__name__}:samples",

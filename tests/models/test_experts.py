@@ -139,7 +139,19 @@ def test_the_loss_balances_each_layer_and_sample(
 
 @pytest.mark.long
 @pytest.mark.parametrize(
-    "family", ["qwen2_moe", "olmoe", "granitemoe", "deepseek_v2", "llama4_text", "minimax_m2", "hunyuan_v1_moe"]
+    "family",
+    [
+        "qwen2_moe",
+        "olmoe",
+        "granitemoe",
+        "deepseek_v2",
+        "llama4_text",
+        "minimax_m2",
+        "hunyuan_v1_moe",
+        "ernie4_5_moe",
+        "laguna",
+        "afmoe",
+    ],
 )
 def test_other_families_are_balanced_by_a_bias_or_a_loss(family: str) -> None:
     plain = tiny_model(family).train()
@@ -148,8 +160,29 @@ def test_other_families_are_balanced_by_a_bias_or_a_loss(family: str) -> None:
     assert balancing_warning(plain) is None
     has_loss = model(**padded_batch()).loss != plain(**padded_batch()).loss
     assert has_loss != any(load.buffers() for load in expert_loads(model))
-    if family != "llama4_text":  # Its experts are not called with the router's choices.
-        assert (count_step(model).sum(1) % sum(LENGTHS) == 0).all()
+    assert (count_step(model).sum(1) % sum(LENGTHS) == 0).all()
+
+
+def test_the_load_of_llama_4_is_counted() -> None:
+    plain = tiny_model("llama4_text")
+    expected = torch.zeros(2, EXPERTS)
+    for layer, row in zip(find_expert_layers(plain), expected, strict=True):
+
+        def add(_router: Any, _args: Any, output: Any, row: torch.Tensor = row) -> None:
+            row += (output[0] > 0).sum(0)  # Only a chosen expert has a score above zero.
+
+        layer.router.register_forward_hook(add)
+    for sample in samples():
+        plain(sample)
+    assert expected.sum() == 2 * TOP_K * sum(LENGTHS)
+    torch.testing.assert_close(count_step(prepared("llama4_text")), expected)
+
+
+def test_a_published_configuration_does_not_select_the_pooled_loss() -> None:
+    settings = {"router_aux_loss_coef": 0.5}
+    model = prepared("mixtral", is_pretraining=False, output_router_logits=True, **settings)
+    expected = plain_loss(tiny_model("mixtral", **settings).train(), 0.5, 0.5)
+    torch.testing.assert_close(model(**padded_batch()).loss, expected)
 
 
 @pytest.mark.parametrize("family", ["qwen3_moe", "deepseek_v3"])

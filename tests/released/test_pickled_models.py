@@ -14,6 +14,8 @@ PICKLED = Path(__file__).with_name("pickled-2ec2c02")
 PICKLED_BY_PATH = [
     "models.chunked_loss.head:ChunkedHead._begin",
     "models.chunked_loss.head:ChunkedHead._end",
+    "models.expert_balance:_omit_in_generation",
+    "models.expert_balance:_subtract_in_evaluation",
     "models.forward_wrappers:Slot",
     "models.forward_wrappers:_WrapperChain",
     "models.fused:_attention_forward",

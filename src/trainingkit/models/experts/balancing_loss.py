@@ -26,7 +26,7 @@ _DEFAULT_COEFFICIENT = 0.001
 def supports_balancing_loss(model: Any) -> bool:
     """Return whether this language model can return its routers' logits, and has no coefficient of zero."""
     has_logits = hasattr(model.config.get_text_config(), "output_router_logits")
-    if not (has_logits and model.can_generate() and _coefficient(model) > 0):
+    if not (has_logits and model.can_generate() and loss_coefficient(model) > 0):
         return False
     return model.config.is_encoder_decoder or _top_k(model) is not None
 
@@ -34,15 +34,14 @@ def supports_balancing_loss(model: Any) -> bool:
 def add_balancing_loss(model: Any, *, is_pretraining: bool) -> None:
     """Add the loss to the model's training loss. The loss of an evaluation stays the cross-entropy."""
     text_config = model.config.get_text_config()
-    if text_config.output_router_logits and not is_pretraining:
-        return  # The model's own configuration asks for transformers' loss.
     model.config.output_router_logits = True
     text_config.output_router_logits = True
-    model.register_forward_pre_hook(_omit_in_inference, with_kwargs=True)
+    model.register_forward_pre_hook(omit_in_inference, with_kwargs=True)
     if model.config.is_encoder_decoder:
         return  # Switch Transformers and its relatives keep their own loss, which is per sample already.
     least_weight = PRETRAINING_WEIGHT if is_pretraining else 0.0
-    model.register_forward_hook(_BalancingLoss(_coefficient(model), _top_k(model) or 1, least_weight), with_kwargs=True)
+    hook = _BalancingLoss(loss_coefficient(model), _top_k(model) or 1, least_weight)
+    model.register_forward_hook(hook, with_kwargs=True)
 
 
 def imbalance(router_logits: Sequence[Tensor], is_real: Tensor, top_k: int) -> Tensor:
@@ -95,7 +94,8 @@ class _BalancingLoss:
         return at_even_load + max(at_even_load, self.least_weight * len(router_logits)) * mean
 
 
-def _coefficient(model: Any) -> float:
+def loss_coefficient(model: Any) -> float:
+    """Return the weight of the balancing loss in transformers."""
     for owner in (model, model.config.get_text_config()):
         for name in _COEFFICIENT_NAMES:
             if (value := getattr(owner, name, None)) is not None:
@@ -109,7 +109,7 @@ def _top_k(model: Any) -> int | None:
     return next((value for value in values if isinstance(value, int)), None)
 
 
-def _omit_in_inference(model: Any, args: Any, kwargs: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
+def omit_in_inference(model: Any, args: Any, kwargs: dict[str, Any]) -> tuple[Any, dict[str, Any]]:
     """Skip the loss if there is a cache, because the attention mask is then longer than the router's logits."""
     has_cache = any(kwargs.get(name) is not None for name in ("cache", "past_key_values"))
     keeps_own_loss = model.config.is_encoder_decoder  # No hook removes that loss from an evaluation.

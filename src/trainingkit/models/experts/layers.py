@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import inspect
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from torch import Tensor, nn
 
@@ -34,9 +34,11 @@ class ExpertLayer:
 
     Args:
         name: The path of the experts in the model.
+        block: The module that holds both.
     """
 
     name: str
+    block: nn.Module
     experts: nn.Module
     router: nn.Module
     bias: RouterBias | None
@@ -52,6 +54,11 @@ class ExpertLayer:
         arguments = list(inspect.signature(type(self.experts).forward).parameters)
         return len(arguments) > 2 and arguments[2] in CHOICE_ARGUMENTS and hasattr(self.experts, "num_experts")
 
+    @property
+    def returns_logits(self) -> bool:
+        """Whether the choices are the largest of the logits that the block returns beside its output."""
+        return type(self.block).__name__ == "Llama4TextMoe"
+
 
 def find_expert_layers(model: nn.Module) -> list[ExpertLayer]:
     """Return the model's layers of routed experts, in order."""
@@ -62,9 +69,9 @@ def find_expert_layers(model: nn.Module) -> list[ExpertLayer]:
         names = [name for name, child in children.items() if _holds_routed_experts(name, child)]
         if router is None or not names:
             continue
-        layer = ExpertLayer(f"{path}.{names[0]}", children[names[0]], router, bias=None)
+        layer = ExpertLayer(f"{path}.{names[0]}", module, children[names[0]], router, bias=None)
         if layer.shows_choices:  # Without the counts, a bias cannot be updated.
-            layer = ExpertLayer(layer.name, layer.experts, router, _find_bias(router, module))
+            layer = replace(layer, bias=_find_bias(router, module))
         layers.append(layer)
     return layers
 

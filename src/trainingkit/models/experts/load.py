@@ -123,10 +123,14 @@ def count_load(model: nn.Module, layers: Sequence[ExpertLayer], *, bias_rate: fl
     stacks: dict[nn.Module, list[ExpertLoad]] = {}
     for layer in layers:
         if layer.shows_choices:
-            load = ExpertLoad(layer, bias_rate)
-            set_step_statistic(layer.experts, load)
             layer.experts.register_forward_pre_hook(_note_choices)
-            stacks.setdefault(_find_stack(model, layer.name), []).append(load)
+        elif layer.returns_logits:
+            layer.block.register_forward_hook(_note_largest_logits)
+        else:
+            continue
+        load = ExpertLoad(layer, bias_rate)
+        set_step_statistic(layer.experts, load)
+        stacks.setdefault(_find_stack(model, layer.name), []).append(load)
     for stack, loads in stacks.items():
         wrap_forward(stack, Slot.EXPERT_LOAD, _LoadCounter(loads))
 
@@ -165,6 +169,10 @@ class _LoadCounter:
 
 def _note_choices(experts: Any, args: tuple[Any, ...]) -> None:
     experts.chosen_experts = args[1]
+
+
+def _note_largest_logits(block: Any, _args: Any, output: tuple[Tensor, Tensor]) -> None:
+    block.experts.chosen_experts = output[1].detach().topk(block.top_k).indices
 
 
 def _find_stack(model: nn.Module, path: str) -> nn.Module:
