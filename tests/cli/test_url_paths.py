@@ -17,8 +17,8 @@ from trainingkit.config.saved import save_recipe
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import check_local_path
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.integrations.scripts.start import start_script
 from trainingkit.launch.hosts.host_record import ScriptRecord
-from trainingkit.launch.script import start_script
 from trainingkit.launch.start import resume_run, start_or_resume, start_run
 
 URL = "memory://bucket/out"

@@ -67,7 +67,12 @@ freeze_gc()
 
 @pytest.mark.parametrize(
     "module",
-    ["trainer.worker", "launch.workers.script_worker", "integrations.launched.worker", "integrations.unchanged.worker"],
+    [
+        "trainer.worker",
+        "integrations.scripts.workers.script_worker",
+        "integrations.launched.worker",
+        "integrations.unchanged.worker",
+    ],
 )
 def test_workers_defer_collections_before_importing_torch(module):
     program = """

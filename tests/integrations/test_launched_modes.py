@@ -22,7 +22,7 @@ from support.generated_loops import launched
 from support.slow_link import pretend_link
 from trainingkit.integrations.launched import replicas
 from trainingkit.integrations.launched.loop_watch import compares_gradients
-from trainingkit.launch.workers.job_reports import RankReport
+from trainingkit.integrations.scripts.jobs.job_reports import RankReport
 
 STREAM, HIDDEN = "stream(3)", "hidden"
 AUTO = "auto"

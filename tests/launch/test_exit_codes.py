@@ -13,7 +13,7 @@ from ranks.cli import orphans, run_cli
 from support.elastic_runs import DEADLINE_S, ENDLESS, Hosts, settings
 from support.shared_files import write
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch.workers.job_reports import JobStatus
+from trainingkit.launch.job_status import JobStatus
 
 ATTACHED = """
 import time, torch, trainingkit as tk

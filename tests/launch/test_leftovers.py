@@ -13,10 +13,10 @@ from trainingkit.core.files import cache_folder
 from trainingkit.core.received_files import new_aside, set_aside
 from trainingkit.core.run_files import note_opened, note_written
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.integrations.scripts.sharing.same_program import WORK_VARIABLE
 from trainingkit.launch.hosts.host_record import HostRecord
 from trainingkit.launch.hosts.leftovers import Leftovers, delete_leftovers, has_leftovers
 from trainingkit.launch.sharing import versions
-from trainingkit.launch.sharing.same_program import WORK_VARIABLE
 
 
 @pytest.fixture(autouse=True)
@@ -206,7 +206,7 @@ def test_outputs_of_a_job_are_kept_unless_the_first_host_has_them(run):
 
 SCRIPT = """
 import os, pathlib, pickle, safetensors.torch, tokenizers, torch
-from trainingkit.launch.sharing.script_writes import recording_writes
+from trainingkit.integrations.scripts.sharing.script_writes import recording_writes
 
 with recording_writes():
     os.mkdir("tmp")

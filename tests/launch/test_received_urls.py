@@ -5,11 +5,11 @@ from pathlib import Path
 
 import pytest
 
+from trainingkit.cli.join_preview import _describe_recipe
 from trainingkit.config.recipe import save_recipe
 from trainingkit.core.errors import ConfigError
 from trainingkit.launch.hosts import offer as offers
 from trainingkit.launch.hosts.offer import Offer, local_recipe, local_run_folder
-from trainingkit.launch.hosts.preview import _describe_recipe
 
 RECIPE = {"run": {"steps": 1}, "model": {"kind": "llama"}, "data": {"kind": "corpus", "path": "/elsewhere/a.txt"}}
 URL = "s3://lender/private"

@@ -17,7 +17,8 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.summary import MissingHost, Speedup
 from trainingkit.launch.hosts.host_record import HostRecord
 from trainingkit.launch.hosts.leftovers import Leftovers
-from trainingkit.launch.workers.job_reports import JobStatus, write_report
+from trainingkit.launch.job_status import JobStatus
+from trainingkit.launch.json_files import write_report
 from trainingkit.report import write
 from trainingkit.report.status import read_status
 from trainingkit.sync.auto.effects import LevelEffects

@@ -120,12 +120,13 @@ def join(
     if not dry_run:
         console.outlive_terminal("join", detach=detach)
     print_detail("Loading PyTorch, which takes a few seconds, and then connecting to the run.", brief="Connecting.")
+    from trainingkit.cli.join_preview import preview_run
     from trainingkit.cli.progress import display_progress
+    from trainingkit.integrations.scripts.joining import join_recipe_or_script
     from trainingkit.launch.hosts.continuation import hosted_run
     from trainingkit.launch.hosts.invitations import InviteOptions
     from trainingkit.launch.hosts.leftovers import Leftovers
-    from trainingkit.launch.hosts.preview import preview_run
-    from trainingkit.launch.hosts.roles import join_run
+    from trainingkit.launch.hosts.roles import JoinRequest
     from trainingkit.launch.sharing.shared_data import Download
     from trainingkit.launch.start import resume_run
 
@@ -143,18 +144,9 @@ def join(
         return run_launcher(partial(resume_run, run, overrides, options))
     leftovers = Leftovers()
     download = Download(max_bytes, display_progress, leftovers.add_downloads)
-    launcher = partial(
-        join_run,
-        target,
-        overrides,
-        folder=folder,
-        allow_code=allow_code,
-        download=download,
-        leftovers=leftovers,
-        needs_others=needs_others,
-    )
+    request = JoinRequest(overrides, folder, allow_code, download, leftovers, needs_others)
     try:
-        return run_launcher(launcher)
+        return run_launcher(partial(join_recipe_or_script, target, request))
     finally:
         if joined := leftovers.finish():
             print_cleanup_line(joined)

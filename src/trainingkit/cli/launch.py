@@ -1,4 +1,4 @@
-"""The options of `trainingkit launch`. `launch.script` does the work."""
+"""The options of `trainingkit launch`. `integrations.scripts` does the work."""
 
 from __future__ import annotations
 
@@ -185,16 +185,18 @@ def launch(
     find_program(script, Path.cwd())
     console.outlive_terminal("launch", detach=detach)
     print_detail("Loading PyTorch, which takes a few seconds.", brief="Loading PyTorch.")
+    from trainingkit.integrations.scripts.jobs.job_reports import JobOptions
+    from trainingkit.integrations.scripts.jobs.start import start_job
+    from trainingkit.integrations.scripts.joining import join_with_own_copy
+    from trainingkit.integrations.scripts.sharing.same_program import choose_variables
+    from trainingkit.integrations.scripts.start import start_script
     from trainingkit.launch.hosts.host_record import ScriptRecord
-    from trainingkit.launch.script import join_script, start_job, start_script
-    from trainingkit.launch.sharing.same_program import choose_variables
-    from trainingkit.launch.workers.job_reports import JobOptions
 
     overrides = [f"workers={_count_workers(workers, nproc_per_node)}"]
     variables = choose_variables(env or [])
     record = ScriptRecord(list(script), str(Path.cwd()), share or [], overrides, is_launched=True, variables=variables)
     if is_joining:
-        return run_launcher(partial(join_script, record, parse_join_target(join, listen, public)))
+        return run_launcher(partial(join_with_own_copy, record, parse_join_target(join, listen, public)))
     if options is not None and options.is_open:
         return run_launcher(partial(start_script, record, options))
     job = JobOptions(_choose_codec(codec, is_invited=is_invited), max_restarts, allow_differences)

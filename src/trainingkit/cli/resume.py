@@ -158,8 +158,8 @@ def resume(
         print_line(f"Connecting as before: {given.describe(earlier)}. To train only here, add --alone.")
     announce_loading()
     if record is not None:
-        from trainingkit.launch.script import run_script
-        from trainingkit.launch.script_workload import ScriptWorkload
+        from trainingkit.integrations.scripts.start import run_script
+        from trainingkit.integrations.scripts.workload import ScriptWorkload
 
         script = ScriptWorkload(record.with_overrides(run_overrides(workers=workers, settings=set_)))
         multi_host = _renew_invitation(folder, earlier, given) if new_invitation else multi_host

@@ -133,7 +133,7 @@ def _wait_until_stopped(folder: RunFolder, wait_s: float) -> None:
 
 
 def _report_job_end(folder: RunFolder) -> int:
-    from trainingkit.launch.workers.job_reports import JobStatus
+    from trainingkit.launch.job_status import JobStatus
 
     status = JobStatus.read(folder)
     if status is None or status.state not in ("stopped", "finished"):

@@ -257,9 +257,9 @@ def train(
     if not command:
         return _train_recipe(str(recipe), inputs | run_options, multi_host, resume=resume, dry_run=dry_run)
     announce_loading()
+    from trainingkit.integrations.scripts.sharing.same_program import choose_variables
+    from trainingkit.integrations.scripts.start import start_script
     from trainingkit.launch.hosts.host_record import ScriptRecord
-    from trainingkit.launch.script import start_script
-    from trainingkit.launch.sharing.same_program import choose_variables
 
     variables = choose_variables(env or [])
     record = ScriptRecord(command, str(Path.cwd()), share or [], run_overrides(**run_options), variables=variables)

@@ -1,4 +1,4 @@
-"""What a host trains: a recipe, or a user's script (`script_workload`). The launcher treats both alike."""
+"""What a host trains: a recipe, or a user's script (`integrations.scripts`). The launcher treats both alike."""
 
 from __future__ import annotations
 

@@ -30,7 +30,7 @@ from trainingkit.core.units import format_names
 from trainingkit.report.history import FOR_REPORT, Limits, MetricsReader, RankRecords, Sample, file_version
 
 if TYPE_CHECKING:
-    from trainingkit.launch.workers.job_reports import JobStatus
+    from trainingkit.launch.job_status import JobStatus
 
 MAX_TIMELINES = 64
 MAX_NAMES = 32
@@ -204,7 +204,7 @@ def read_run(run: RunFolder, limits: Limits = FOR_REPORT) -> RunData:
 def _read_job(run: RunFolder) -> JobStatus | None:
     if not run.job.is_file():
         return None
-    from trainingkit.launch.workers.job_reports import JobStatus
+    from trainingkit.launch.job_status import JobStatus
 
     return replace(JobStatus.read(run) or JobStatus("starting"), updated_s=None)
 

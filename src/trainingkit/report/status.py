@@ -245,7 +245,7 @@ def _describe_arrivals(run: RunFolder, spares: int) -> str:
 
 def _read_job_status(run: RunFolder, table: StepTable, *, is_active: bool) -> RunStatus:
     """Read the status of a job of `launch --hosts N`. Its length is known only if a transformers Trainer runs it."""
-    from trainingkit.launch.workers.job_reports import JobStatus
+    from trainingkit.launch.job_status import JobStatus
 
     job = JobStatus.read(run) or JobStatus("starting")
     status = RunStatus(

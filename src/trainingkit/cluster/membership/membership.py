@@ -59,6 +59,8 @@ from trainingkit.core.units import format_seconds
 
 BLOCKED = "blocked"
 """The kind of a worker's report of whether it has long been unable to continue, and has saved what it can."""
+FIXED_HOSTS = "fixed-hosts"
+"""The kind of the report in which a worker explains that its script cannot survive a change of hosts."""
 LEAVES = "leaves"
 """The kind of a worker's report of whether a signal makes it leave the run."""
 LEFT = "left"

@@ -28,8 +28,9 @@ from torch.distributed.constants import default_pg_nccl_timeout, default_pg_time
 from trainingkit.cluster.worker_exit import die_with_parent
 from trainingkit.compat.distributed import modules_that_create_groups
 from trainingkit.integrations.patching import wrapped
-from trainingkit.launch.workers.job_reports import Activity, write_report
-from trainingkit.launch.workers.saves import SaveDetector, handles_signal
+from trainingkit.integrations.scripts.jobs.job_reports import Activity
+from trainingkit.integrations.scripts.jobs.saves import SaveDetector, handles_signal
+from trainingkit.launch.json_files import write_report
 
 SAMPLE_S = 1.0
 SAVE_POLL_S = 0.2

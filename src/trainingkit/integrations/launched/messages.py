@@ -8,7 +8,8 @@ from typing import NoReturn
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import Detail, print_line
-from trainingkit.launch.workers.job_reports import LAUNCH_LABEL, WorkerSettings, write_report
+from trainingkit.integrations.scripts.jobs.job_reports import LAUNCH_LABEL, WorkerSettings
+from trainingkit.launch.json_files import write_report
 
 
 @functools.cache

@@ -37,7 +37,7 @@ from trainingkit.integrations.launched.comparison import CHECKPOINT_ADVICE, Star
 from trainingkit.integrations.launched.loop_driver import LoopDriver
 from trainingkit.integrations.launched.messages import labeled_detail, notify, report_difference
 from trainingkit.integrations.patching import after_import, wrapped
-from trainingkit.launch.workers.job_reports import UNCOMPRESSED, RankReport
+from trainingkit.integrations.scripts.jobs.job_reports import UNCOMPRESSED, RankReport
 from trainingkit.sync.alignment import align_model
 from trainingkit.sync.auto.auto_policy import AutoPolicy
 from trainingkit.sync.auto.effects import LevelEffects

@@ -1,4 +1,4 @@
-"""Let files cross a script's barriers and broadcasts. The launchers send them (see `launch.sharing`)."""
+"""Let files cross a script's barriers and broadcasts. The launchers send them (see `scripts.sharing`)."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ from trainingkit.compat.checkpoint import is_initializing_optimizer
 from trainingkit.compat.distributed import object_converters
 from trainingkit.compat.trainer import replaced
 from trainingkit.integrations.patching import after_import, wrapped
-from trainingkit.launch.sharing.connection import Connection
-from trainingkit.launch.sharing.opening import EXCHANGE_VARIABLE, FileOpener, read_offers
-from trainingkit.launch.sharing.same_program import in_spawned_processes
+from trainingkit.integrations.scripts.sharing.connection import Connection
+from trainingkit.integrations.scripts.sharing.opening import EXCHANGE_VARIABLE, FileOpener, read_offers
+from trainingkit.integrations.scripts.sharing.same_program import in_spawned_processes
 
 CHILD_HOOK_KEY = "trainingkit"
 """Names the hook that calls `fetch_when_opened` in a spawned process. That of `process_groups` takes precedence."""

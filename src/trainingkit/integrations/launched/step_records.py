@@ -20,7 +20,7 @@ from trainingkit.core.records import Record, RecordWriter, StartRecord, StepReco
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.device import HostCopy
 from trainingkit.integrations.patching import wrapped
-from trainingkit.launch.workers.job_reports import RankReport
+from trainingkit.integrations.scripts.jobs.job_reports import RankReport
 
 MAX_LOSSES = 4096
 """Limits the memory of a script that calls backward without ever taking a step."""

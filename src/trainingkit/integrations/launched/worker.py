@@ -44,10 +44,11 @@ from trainingkit.integrations.launched.replicas import Replicas, Totals, announc
 from trainingkit.integrations.launched.script_calls import SlowCalls, find_own_line
 from trainingkit.integrations.launched.sharded_replicas import ShardedReplicas
 from trainingkit.integrations.launched.step_records import StepRecorder
+from trainingkit.integrations.scripts.jobs.job_reports import UNCOMPRESSED, RankReport, WorkerSettings
+from trainingkit.integrations.scripts.workers import script_worker
+from trainingkit.integrations.scripts.workers.hand_over import HandOverError
 from trainingkit.launch.hosts.last_lines import lines_to_send
-from trainingkit.launch.workers import script_worker
-from trainingkit.launch.workers.hand_over import HandOverError
-from trainingkit.launch.workers.job_reports import UNCOMPRESSED, RankReport, WorkerSettings, write_report
+from trainingkit.launch.json_files import write_report
 from trainingkit.launch.workers.program import find_program
 
 REPORT_S = 1.0

@@ -29,6 +29,8 @@ from trainingkit.core.errors import ConfigError, TrainingKitError
 from trainingkit.core.failpoints import failpoint
 from trainingkit.core.logging import print_line
 from trainingkit.integrations.patching import after_import, wrapped
+from trainingkit.integrations.scripts.workers import script_worker
+from trainingkit.integrations.scripts.workers.hand_over import WorkerExit
 from trainingkit.integrations.unchanged.early_checks import JoinerCheck
 from trainingkit.integrations.unchanged.epochs import TrainerLoop
 from trainingkit.integrations.unchanged.full_disk import retrying_checkpoints
@@ -37,8 +39,6 @@ from trainingkit.integrations.unchanged.outputs import Outputs, disable_saving
 from trainingkit.integrations.unchanged.repetition import will_train_again
 from trainingkit.integrations.unchanged.settings import check_arguments, check_trainer, kit_config, open_kit, refusal
 from trainingkit.integrations.unchanged.uploads import Uploads
-from trainingkit.launch.workers import script_worker
-from trainingkit.launch.workers.hand_over import WorkerExit
 from trainingkit.launch.workers.program import find_program
 from trainingkit.trainer.state.rng import preserved_random_state, seed_all
 

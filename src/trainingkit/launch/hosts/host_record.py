@@ -12,7 +12,7 @@ from trainingkit.cluster.network import Address
 from trainingkit.core import toml
 from trainingkit.core.files import write_atomic
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch.workers.job_reports import read_report
+from trainingkit.launch.json_files import read_report
 from trainingkit.launch.workers.program import default_hash_seed
 from trainingkit.upgrade.records import upgrade_host_record
 

@@ -26,9 +26,9 @@ from trainingkit.core.run_files import Stamp, delete_entries, has_own_name, list
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.hosts.host_record import HostRecord
 from trainingkit.launch.hosts.invitations import saved_path
+from trainingkit.launch.json_files import read_report, write_report
 from trainingkit.launch.sharing.versions import Manifest
 from trainingkit.launch.sharing.versions import Stamp as FileStamp
-from trainingkit.launch.workers.job_reports import read_report, write_report
 
 _UPDATED_LATER = ("output.log", "report.html")
 """The command's last lines, and `trainingkit report`, change these files after the record is complete."""

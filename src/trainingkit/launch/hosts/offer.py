@@ -45,7 +45,6 @@ from trainingkit.launch.hosts.received_paths import may_read, refuse_other_paths
 from trainingkit.launch.hosts.received_urls import foreign_urls, refuse_urls, require_own_data
 from trainingkit.launch.hosts.software import digest_source, find_releases
 from trainingkit.launch.phases.tokenizer import unpack_tokenizer
-from trainingkit.launch.sharing.opening import ExchangeOffer
 from trainingkit.launch.sharing.shared_data import (
     DATA_SETTINGS,
     MODEL_SETTINGS,
@@ -59,7 +58,6 @@ from trainingkit.launch.sharing.shared_data import (
     model_inputs,
     model_urls,
 )
-from trainingkit.launch.workers.job_reports import JobOptions
 from trainingkit.trainer.session.agreement import inputs_fingerprint, settings_fingerprint
 
 _NEVER_SHARED = ("workers", "gpus_per_worker", "trackers")
@@ -135,9 +133,6 @@ class Offer:
         worker_counts: While a run waits for a lost stage, the numbers of workers that a joining host may have.
         script: Replaces the recipe under `train SCRIPT`, and under `launch --hosts N --invite`.
         refusal: Why a running job admits no host, or "".
-        job, attempt: The options of `launch`, and the number of restarts so far.
-        shared: The `--share` paths of `launch`, and whether each is a folder.
-        exchange: How the hosts of such a job exchange what the script writes there.
         tokenizer: The tokenizer that a phase has inherited, from `pack_tokenizer`.
         digests: Those of the recipe's local inputs, from `input_digests`.
         releases, source: The first host's versions of the packages that recipes use, and of TrainingKit's source.
@@ -160,10 +155,6 @@ class Offer:
     worker_counts: list[int] = field(default_factory=list)
     script: ScriptOffer | None = None
     refusal: str = ""
-    job: JobOptions = field(default_factory=JobOptions)
-    attempt: int = 0
-    shared: dict[str, bool] = field(default_factory=dict)
-    exchange: ExchangeOffer | None = None
     tokenizer: str = ""
     digests: dict[str, str] = field(default_factory=dict)
     releases: dict[str, str] = field(default_factory=find_releases)

@@ -22,10 +22,10 @@ import os
 import shlex
 import socket
 import uuid
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import NamedTuple
+from typing import Any, NamedTuple, Protocol
 
 from trainingkit.cluster.channel import parse_body, printable
 from trainingkit.cluster.network import Address
@@ -83,13 +83,9 @@ from trainingkit.launch.hosts.received_paths import input_digests
 from trainingkit.launch.hosts.reconnect import with_earlier_invitation
 from trainingkit.launch.hosts.retry import NO_CONTACT_S, Countdown, JoinRetry, is_network_failure
 from trainingkit.launch.phases.tokenizer import pack_tokenizer
-from trainingkit.launch.script_workload import ScriptWorkload, link_local_inputs, receive_script, require_consent
 from trainingkit.launch.sharing.shared_data import Download
-from trainingkit.launch.sharing.work_folder import join_exchange
 from trainingkit.launch.workers.ending import REJOINING
 from trainingkit.launch.workers.fork_server import preload_workers
-from trainingkit.launch.workers.job import Job, check_job_settings
-from trainingkit.launch.workers.script_worker import TRAIN_ADVICE
 from trainingkit.launch.workers.supervisor import DISCONNECTED, LOST_STAGE, Conclude, interruptible
 from trainingkit.launch.workers.worker_count import with_host_workers
 from trainingkit.launch.workload import RecipeWorkload, Workload
@@ -116,6 +112,40 @@ class Meeting(NamedTuple):
     is_reported: bool = False
 
 
+@dataclass(frozen=True)
+class JoinRequest:
+    """The options of `join`.
+
+    Args:
+        download: Fetches the data that the run shares with invited hosts.
+        leftovers: Records what this command writes.
+        needs_others: Whether to fail if no host answers, instead of continuing an unfinished run alone.
+    """
+
+    overrides: Sequence[str]
+    folder: Path | None
+    allow_code: bool
+    download: Download | None = None
+    leftovers: Leftovers | None = None
+    needs_others: bool = False
+
+
+class ScriptSupport(Protocol):
+    """What a joining host needs of `integrations.scripts` if the run trains a script instead of a recipe."""
+
+    def receive(self, offer: Offer, run: RunFolder) -> Workload:
+        """Put the script of an open run into the run folder, and return it."""
+        ...
+
+    def restore(self, run: RunFolder, record: ScriptRecord) -> Workload:
+        """Return the script that an earlier command has received."""
+        ...
+
+    def join_job(self, table: Any, access: Access, lobby: LobbyClient, choose_folder: Callable[[], Path]) -> Meeting:
+        """Take part in one start of a job of `launch`. `table` is the offer as it was received."""
+        ...
+
+
 class HostRole(abc.ABC):
     """A host's role, which determines how it connects to the others."""
 
@@ -134,30 +164,16 @@ class HostRole(abc.ABC):
         """Wait until another attempt is due, or raise the error if none can help."""
         raise error
 
-    def lifetime(self) -> contextlib.AbstractContextManager[object]:
-        """Return the context that holds what must last from one meeting to the next."""
-        return contextlib.nullcontext()
-
     def compiling_kernels(self) -> contextlib.AbstractContextManager[None]:
         """Return the context that compiles the codecs. A joining host does not know them yet, and expects "auto"."""
         return compiling_ahead(parse_setting(AUTO_CODEC))
 
 
-class JobMember(HostRole):
-    """A joining host, which retries after network failures and may take part in a job of `launch --hosts`."""
+class RetryingHost(HostRole):
+    """A joining host, which retries after network failures."""
 
     def __init__(self, retry: JoinRetry) -> None:
         self._retry = retry
-        self._job: Job | None = None
-        self._lifetime = contextlib.ExitStack()
-
-    def open_job(self, offer: Offer, folder: Path | None) -> Job:
-        """Return this host's part of the offered job. Raise `ConfigError` if the job admits no host."""
-        if offer.refusal:
-            raise ConfigError(printable(offer.refusal), next_step=TRAIN_ADVICE)
-        if self._job is None:
-            self._job = self._lifetime.enter_context(Job(local_run_folder(offer, folder).root))
-        return self._job
 
     def prepare_return(self, meeting: Meeting) -> HostRole:
         """Start the retries afresh."""
@@ -174,14 +190,10 @@ class JobMember(HostRole):
         """Wait after a network failure, and raise any other error."""
         self._retry.wait_or_raise(error)
 
-    def lifetime(self) -> contextlib.AbstractContextManager[object]:
-        """Return the context that holds the job's run folder."""
-        return self._lifetime
-
 
 def run_host(host: HostRole, conclude: Conclude) -> int:
     """Take part in a run until it is over for this host, and return the exit code."""
-    with host.compiling_kernels(), StageWait(conclude) as wait, host.lifetime():
+    with host.compiling_kernels(), StageWait(conclude) as wait:
         while True:
             try:
                 with contextlib.ExitStack() as stack:
@@ -232,37 +244,12 @@ def coordinate_run(
     return run_host(_FirstHost(recipe, run, options, resuming, changes, max_hosts, is_open), conclude)
 
 
-def join_run(
-    target: Address | InviteOptions,
-    overrides: Sequence[str],
-    conclude: Conclude,
-    *,
-    folder: Path | None,
-    allow_code: bool,
-    download: Download | None = None,
-    leftovers: Leftovers | None = None,
-    needs_others: bool = False,
-) -> int:
-    """Receive the recipe at an address or with an invitation, train with the other hosts, and return the exit code.
-
-    Args:
-        download: Fetches the data that the run shares with invited hosts.
-        leftovers: Records what this command writes.
-        needs_others: Whether to fail if no host answers, instead of continuing an unfinished run alone.
-    """
+def join_run(target: Address | InviteOptions, request: JoinRequest, scripts: ScriptSupport, conclude: Conclude) -> int:
+    """Receive the run at an address or with an invitation, train with the other hosts, and return the exit code."""
     preload_workers()
 
     def join(route: Address | InviteOptions) -> int:
-        host = _JoiningHost(
-            route,
-            overrides,
-            folder,
-            allow_code=allow_code,
-            download=download,
-            leftovers=leftovers,
-            needs_others=needs_others,
-        )
-        return run_host(host, conclude)
+        return run_host(_JoiningHost(route, request, scripts), conclude)
 
     if isinstance(target, InviteOptions) and target.invitation is None:
         return join_through_own_relay(target, join)
@@ -319,7 +306,8 @@ class _FirstHost(HostRole):
         status = meeting.verdict.status
         if status == REJOINING and invite and isinstance(access, InvitedAccess) and access.has_relay:
             target = replace(invite, invitation=access.invitation, new=False)  # another host has the lobby or run
-            return _JoiningHost(target, (), self.run.root, allow_code=bool(named_code(shared_table(self.recipe))))
+            request = JoinRequest((), self.run.root, allow_code=bool(named_code(shared_table(self.recipe))))
+            return _JoiningHost(target, request, scripts=None)
         self.recipe = with_chosen_layout(self.recipe, self.run)
         if settings := chosen_settings(self.recipe, self.run):
             self.recipe = self.recipe.with_layout(settings)
@@ -370,40 +358,26 @@ class OpenHost(HostRole):
         return Meeting(run, access, workload.config, verdict)
 
 
-class _JoiningHost(JobMember):
-    """Receives the workload from another host, and retries after network failures. See `join_run`."""
+class _JoiningHost(RetryingHost):
+    """Receives the workload from another host. `scripts` is None if this host returns to the run of its own recipe."""
 
-    def __init__(
-        self,
-        target: Address | InviteOptions,
-        overrides: Sequence[str],
-        folder: Path | None,
-        *,
-        allow_code: bool,
-        download: Download | None = None,
-        leftovers: Leftovers | None = None,
-        needs_others: bool = False,
-    ) -> None:
+    def __init__(self, target: Address | InviteOptions, request: JoinRequest, scripts: ScriptSupport | None) -> None:
         if isinstance(target, InviteOptions):
-            consent = ("--allow-code",) if allow_code else ()
-            target = replace(target, join_folder=folder, join_options=(*consent, *target.join_options))
-        self._leftovers = leftovers
-        self._needs_others = needs_others
+            consent = ("--allow-code",) if request.allow_code else ()
+            target = replace(target, join_folder=request.folder, join_options=(*consent, *target.join_options))
         self._target = target
-        self._overrides = overrides
-        self._folder = folder
-        self._allow_code = allow_code
+        self._request = request
+        self._scripts = scripts
         self._invite = target if isinstance(target, InviteOptions) else None
-        self._download = download if self._invite else None
         self._folders: dict[str, Path] = {}
-        super().__init__(JoinRetry.from_overrides(overrides))
+        super().__init__(JoinRetry.from_overrides(request.overrides))
         limit = format_seconds(self._retry.limit_s)
         print_detail(f"Once it has connected, this host retries for {limit} if the network fails.")
         self._has_connected = bool(self._invite and self._invite.own_relay)
 
     def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
         """Fetch the offer, and join what it describes: a job of `launch`, an open run, or a run with `--hosts`."""
-        earlier = _run_to_continue(self._invite, self._folder)
+        earlier = _run_to_continue(self._invite, self._request.folder)
         route = replace(self._invite, needs_hub=False) if self._invite and earlier else self._target
         no_contact_s = self._retry.no_contact_s
         is_first_contact = not (earlier or self._has_connected)
@@ -411,9 +385,9 @@ class _JoiningHost(JobMember):
             route = replace(route, on_wait=Countdown(no_contact_s, explain_private(route.invitation)).tick)
         access = stack.enter_context(joining_host(route, timeout_s=self._retry.remaining_s))
         self._has_connected = True
-        search_s = ANSWER_WAIT_S if self._needs_others else 2 * SEARCH_S
+        search_s = ANSWER_WAIT_S if self._request.needs_others else 2 * SEARCH_S
         if earlier and isinstance(access, InvitedAccess) and not access.finds_run(search_s):
-            if self._needs_others:
+            if self._request.needs_others:
                 raise _nobody_answers_error(earlier)
             print_line(
                 printable(f"No other host answers. Continuing the unfinished run {short_path(earlier.root)} alone.")
@@ -424,20 +398,19 @@ class _JoiningHost(JobMember):
             stack.push(lambda _, error, __: access.raise_if_run_has_ended() if is_network_failure(error) else None)
         lobby = self._connect(access, can_continue_alone=earlier is not None, is_first_contact=is_first_contact)
         stack.enter_context(contextlib.closing(lobby))
-        offer = access.with_reachable_data(parse_body(Offer, lobby.receive_offer()))
+        table = lobby.receive_offer()
+        offer = access.with_reachable_data(parse_body(Offer, table))
         print_detail(f"Connected to {lobby.peer}.")
         introduce_host(lobby, offer)
         if offer.kind == "job":
-            return self._join_job(access, lobby, offer)
-        with _reporting_failure(lobby):
+            return self._require_scripts().join_job(table, access, lobby, lambda: self._choose_job_folder(offer))
+        with reporting_failure(lobby):
             if offer.run_name not in self._folders:
-                self._folders[offer.run_name] = joining_folder(offer, self._invite, self._folder).root
+                self._folders[offer.run_name] = joining_folder(offer, self._invite, self._request.folder).root
             run = local_run_folder(offer, self._folders[offer.run_name])
             self._track(run)
             if offer.script is not None and isinstance(access, InvitedAccess):
-                script = receive_script(
-                    offer, run, self._overrides, allow_code=self._allow_code, download=self._download
-                )
+                script = self._require_scripts().receive(offer, run)
                 return join_open_run(script, run, access, offer, stack, no_contact_s)
             print_detail("Looking for the model and the data on this host.")
             check_own_shards(offer, run)
@@ -450,15 +423,15 @@ class _JoiningHost(JobMember):
 
     def _track(self, run: RunFolder) -> None:
         check_new_run_folder(run, field="--folder")
-        if self._leftovers is not None:
-            self._leftovers.begin(run)
+        if self._request.leftovers is not None:
+            self._request.leftovers.begin(run)
 
     def _connect(self, access: Access, *, can_continue_alone: bool, is_first_contact: bool) -> LobbyClient:
         """Connect to a host that accepts joins. A relay outlasts its run, so do not wait there alone for long."""
         if not (isinstance(access, InvitedAccess) and access.has_relay):
             return access.connect()
         countdown = Countdown(self._retry.no_contact_s)
-        has_folder = self._folder is not None and self._folder.exists()
+        has_folder = self._request.folder is not None and self._request.folder.exists()
 
         def check_for_hosts() -> None:
             if access.reachable_hosts():
@@ -470,40 +443,32 @@ class _JoiningHost(JobMember):
 
         return access.connect(on_wait=check_for_hosts)
 
-    def _join_job(self, access: Access, lobby: LobbyClient, offer: Offer) -> Meeting:
-        assert offer.script is not None
-        with _reporting_failure(lobby):
-            if not self._allow_code:
-                require_consent(offer.script, allow_code=False)
-            check_job_settings(self._overrides)
-            folder = self._folder or joining_folder(offer, self._invite, None).root
-            self._track(RunFolder(folder))
-            job = self.open_job(offer, folder)
-            replace(HostRecord.read(job.run), part="joined", needs_all_hosts=True).write(job.run)
-            script = receive_script(offer, job.run, self._overrides, allow_code=True, download=self._download)
-            exchange = join_exchange(job.run, offer, lobby.local_ip, self._download)
-        script.announce_open_run()
-        with contextlib.closing(exchange) if exchange else contextlib.nullcontext():
-            verdict = job.train(script, lobby.wait_for_start(), offer, access, exchange)
-        return Meeting(job.run, access, script.config, verdict, is_reported=True)
+    def _require_scripts(self) -> ScriptSupport:
+        if self._scripts is None:
+            raise ConfigError("Another run is training with this invitation.", next_step="Stop it first.")
+        return self._scripts
+
+    def _choose_job_folder(self, offer: Offer) -> Path:
+        folder = self._request.folder or joining_folder(offer, self._invite, None).root
+        self._track(RunFolder(folder))
+        return folder
 
     def _local_recipe(self, offer: Offer, run: RunFolder, *, is_own: bool = False) -> Recipe:
+        request = self._request
         # In a trusted network, the hosts are the user's own.
         is_trusted = is_own or self._invite is None
+        download = request.download if self._invite else None
         recipe = local_recipe(
-            offer, run, self._overrides, allow_code=self._allow_code, is_trusted=is_trusted, download=self._download
+            offer, run, request.overrides, allow_code=request.allow_code, is_trusted=is_trusted, download=download
         )
-        return with_host_workers(recipe, self._overrides, keep="workers" in recipe.model_fields_set)
+        return with_host_workers(recipe, request.overrides, keep="workers" in recipe.model_fields_set)
 
     def _stored_workload(self, run: RunFolder) -> Workload:
         record = ScriptRecord.read(run)
         if record is None:
             offer = replace(open_offer(run, resuming=True), recipe=shared_table(load_run_recipe(run)))
             return RecipeWorkload(self._local_recipe(offer, run, is_own=True))
-        folder = run.work / record.received.subfolder if record.received else None
-        script = ScriptWorkload(record.with_overrides(link_local_inputs(run, self._overrides, folder)))
-        script.require_consent(allow_code=self._allow_code)
-        return script
+        return self._require_scripts().restore(run, record)
 
 
 def join_open_run(
@@ -588,7 +553,7 @@ def _prepare_and_train(
                 f"Warning: This host is behind NAT: its connections arrive from {printable(offer.seen_as)}. It is "
                 "admitted only if the other hosts can connect to it. Otherwise resume the run with an invitation."
             )
-    with _reporting_failure(lobby):
+    with reporting_failure(lobby):
         check_worker_count(offer, recipe)
         announce_checks()
         may_split = not (offer.min_hosts or offer.members)
@@ -612,7 +577,8 @@ def _prepare_and_train(
 
 
 @contextlib.contextmanager
-def _reporting_failure(lobby: LobbyClient) -> Iterator[None]:
+def reporting_failure(lobby: LobbyClient) -> Iterator[None]:
+    """Tell the host at the other end of `lobby` about an error that keeps this one from joining."""
     try:
         yield
     except TrainingKitError as error:

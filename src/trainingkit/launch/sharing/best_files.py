@@ -9,8 +9,8 @@ from pathlib import Path
 
 from trainingkit.core.files import write_atomic
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.launch.json_files import read_report
 from trainingkit.launch.sharing.versions import Stamp
-from trainingkit.launch.workers.job_reports import read_report
 
 _RECORD = "best-files.json"
 

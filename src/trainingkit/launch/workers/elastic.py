@@ -17,7 +17,16 @@ from dataclasses import asdict, replace
 from typing import Any, NamedTuple
 
 from trainingkit.cluster.channel import parse_body
-from trainingkit.cluster.membership.membership import BLOCKED, EXCLUDED, LEAVES, LEFT, REPLICA, STATUS, Elastic
+from trainingkit.cluster.membership.membership import (
+    BLOCKED,
+    EXCLUDED,
+    FIXED_HOSTS,
+    LEAVES,
+    LEFT,
+    REPLICA,
+    STATUS,
+    Elastic,
+)
 from trainingkit.cluster.membership.roster import Member
 from trainingkit.cluster.membership.states import HostStatus
 from trainingkit.cluster.network import Address
@@ -38,7 +47,6 @@ from trainingkit.launch.workers.losses import (
     merge_results,
 )
 from trainingkit.launch.workers.pool import Worker, WorkerPool, describe_exit
-from trainingkit.launch.workers.script_worker import FIXED_HOSTS
 
 HUB_POLL_S = 1.0
 SHARED_MEMORY = "/dev/shm"

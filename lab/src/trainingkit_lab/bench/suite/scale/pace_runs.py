@@ -20,7 +20,7 @@ from trainingkit.codec.precompile import NO_PRECOMPILE_VARIABLE
 from trainingkit.core import toml
 from trainingkit.core.records import EvalRecord, StartRecord
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch.workers.job_reports import JobStatus
+from trainingkit.launch.job_status import JobStatus
 from trainingkit.sync.auto.extra_steps import typical_extra_steps
 from trainingkit.sync.auto.levels import Level
 from trainingkit.sync.every import parse_every
