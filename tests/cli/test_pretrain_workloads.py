@@ -13,6 +13,7 @@ import transformers
 from PIL import Image
 from safetensors.torch import load_file
 
+import trainingkit
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core.errors import DataError
 from trainingkit.trainer.setup.open_data import open_data
@@ -112,6 +113,20 @@ def test_images_get_muon_unless_the_recipe_chooses_adamw():
     assert load_recipe("pretrain", settings).optimizer["kind"] == "muon"
     chosen = load_recipe("pretrain", [*settings, "optimizer.kind=adamw"]).optimizer
     assert (chosen["kind"], chosen["lr"]) == ("adamw", 1e-3)
+
+
+def test_trainer_resumes_with_the_stored_optimizer_if_the_default_has_changed():
+    settings = {"data.path": "pictures", "model.path": "vit.json", "batch.global": 8, "run.tune": False}
+    settings |= {"snapshot.keep_stable": False}
+    # Images had this optimizer by default in 0.8.0.
+    first = trainingkit.Trainer("pretrain", settings | {"run.steps": 1, "optimizer.kind": "adamw"}, run="run")
+    first.fit()
+
+    second = trainingkit.Trainer("pretrain", settings | {"run.steps": 2}, run="run")
+    assert second.recipe.optimizer_section() == first.recipe.optimizer_section()
+    assert second.fit().steps == 2
+    slower = trainingkit.Trainer("pretrain", settings | {"optimizer.lr": 1e-5}, run="run").recipe.optimizer
+    assert (slower["kind"], slower["lr"]) == ("adamw", 1e-5)
 
 
 def test_encoder_gets_a_lower_adamw_rate_than_a_decoder_of_its_width():

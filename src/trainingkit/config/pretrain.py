@@ -16,7 +16,7 @@ from pydantic import Field, model_validator
 
 from trainingkit.config import sizing
 from trainingkit.config.pretrain_images import expand_for_images, holds_images
-from trainingkit.config.saved import with_stored_defaults
+from trainingkit.config.saved import resumable_table, with_stored_defaults
 from trainingkit.config.schema import Recipe
 from trainingkit.core import hub, toml
 from trainingkit.core.datainfo import DataInfo
@@ -101,7 +101,7 @@ def expand_pretrain(table: toml.Table, run: RunFolder | None = None) -> toml.Tab
     """Replace `[pretrain]`, if present, with derived settings. The recipe's own settings take precedence.
 
     This prepares the corpus, because the token budget depends on its length. If `run` or `run.folder` holds a
-    run, the corpus is prepared by that run's rules.
+    run, the corpus is prepared by that run's rules, and its optimizer is kept.
 
     Raises:
         ConfigError, DataError, ModelError: If a setting, the text or the model's configuration is invalid.
@@ -110,7 +110,15 @@ def expand_pretrain(table: toml.Table, run: RunFolder | None = None) -> toml.Tab
         return table
     own = without_pretrain(table)
     given = check(Recipe, own, options=True)
-    target = _read_target(table["pretrain"], given)
+    expanded = _derive_settings(own, given, _read_target(table["pretrain"], given), run)
+    if stored := resumable_table(given, run).get("optimizer"):
+        # The snapshot has this optimizer's state. Another length or release may derive other settings.
+        expanded["optimizer"] = toml.overlay({"optimizer": stored}, own)["optimizer"]
+    return expanded
+
+
+def _derive_settings(own: toml.Table, given: Recipe, target: PretrainSection, run: RunFolder | None) -> toml.Table:
+    """Return the settings in `own`, together with derived ones for everything that they leave open."""
     model = dict(given.model)
     path, revision, changes = model.pop("path", None), model.pop("revision", None), model.pop("config", {})
     config = None if path is None else _read_config(str(path), revision)

@@ -108,8 +108,7 @@ def with_stored_defaults(recipe: Recipe, run: RunFolder | None, *, inherits_batc
     Args:
         inherits_batch: The result of `inherits_global_batch`. A run that has a `batch.size` then keeps it.
     """
-    run = run or (RunFolder(recipe.run.folder) if recipe.run.folder else None)
-    if not (stored := _resumable_table(run)):
+    if not (stored := resumable_table(recipe, run)):
         return recipe
     batch = stored.get("batch", {})
     if inherits_batch and recipe.batch.global_size and "size" in batch and "global" not in batch:
@@ -124,8 +123,9 @@ def with_stored_defaults(recipe: Recipe, run: RunFolder | None, *, inherits_batc
     return recipe
 
 
-def _resumable_table(run: RunFolder | None) -> toml.Table:
-    """Return the stored recipe of a run that has a snapshot, or else an empty table."""
+def resumable_table(recipe: Recipe, run: RunFolder | None) -> toml.Table:
+    """Return the stored recipe of `run` or `run.folder` if it has a snapshot, or else an empty table."""
+    run = run or (RunFolder(recipe.run.folder) if recipe.run.folder else None)
     if run is None or not os.access(run.recipe, os.R_OK) or not any(run.snapshots.glob("step-*")):
         return {}
     try:
