@@ -8,8 +8,9 @@ from typing import Any
 
 import pytest
 import torch
+from transformers import AutoModelForSequenceClassification
 
-from support.families import VOCAB_SIZE, tiny_model
+from support.families import VOCAB_SIZE, tiny_config, tiny_model
 from trainingkit.models.experts import balancing_warning, prepare_experts
 from trainingkit.models.experts.balancing_loss import PRETRAINING_WEIGHT
 from trainingkit.models.experts.layers import find_expert_layers
@@ -183,6 +184,35 @@ def test_a_published_configuration_does_not_select_the_pooled_loss() -> None:
     model = prepared("mixtral", is_pretraining=False, output_router_logits=True, **settings)
     expected = plain_loss(tiny_model("mixtral", **settings).train(), 0.5, 0.5)
     torch.testing.assert_close(model(**padded_batch()).loss, expected)
+
+
+@pytest.mark.parametrize("family", ["laguna", "ernie4_5_moe", "afmoe"])
+@pytest.mark.long_variants
+def test_the_loss_does_not_work_against_a_published_bias_parameter(family: str) -> None:
+    plain = tiny_model(family).train()
+    model = prepared(family, is_pretraining=False)
+    torch.testing.assert_close(model(**padded_batch()).loss, plain(**padded_batch()).loss)
+    assert count_step(model).sum() == len(find_expert_layers(plain)) * TOP_K * sum(LENGTHS) > 0
+
+
+def test_a_loaded_bias_parameter_does_not_make_a_frozen_router_train() -> None:
+    model = tiny_model("laguna").requires_grad_(True)  # `from_pretrained` does this.
+    for layer in find_expert_layers(model):
+        layer.router.get_parameter("weight").requires_grad_(False)
+    prepare_experts(model, balances=True, is_pretraining=True)
+    assert find_expert_layers(model) and not expert_loads(model)
+
+
+def test_a_model_that_routes_only_by_a_table_trains_without_the_loss() -> None:
+    plain = tiny_model("deepseek_v4", use_cache=False).train()
+    torch.testing.assert_close(prepared("deepseek_v4")(**padded_batch()).loss, plain(**padded_batch()).loss)
+    assert balancing_warning(plain)
+
+
+def test_a_classifier_is_not_advised_to_use_the_loss() -> None:
+    classifier = AutoModelForSequenceClassification.from_config(tiny_config("qwen3_moe"))
+    warning = balancing_warning(classifier)
+    assert warning and "router_aux_loss_coef" not in warning
 
 
 @pytest.mark.parametrize("family", ["qwen3_moe", "deepseek_v3"])

@@ -6,10 +6,11 @@ balanced by a loss (`balancing_loss.py`). Neither depends on how a step's batch 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 from trainingkit.models.experts.balancing_loss import add_balancing_loss, supports_balancing_loss
-from trainingkit.models.experts.layers import find_expert_layers
+from trainingkit.models.experts.layers import ExpertLayer, find_expert_layers
 from trainingkit.models.experts.load import PUBLISHED_BIAS_RATE, count_load, pretraining_bias_rate
 
 __all__ = ["balancing_warning", "prepare_experts"]
@@ -24,23 +25,36 @@ def prepare_experts(model: Any, *, balances: bool, is_pretraining: bool, steps: 
             those of a published model, whose routing a fine-tune should not disturb.
         steps: The length of the run, if it is known.
     """
-    layers = [layer for layer in find_expert_layers(model) if layer.router_trains]
-    if not layers:
+    layers = find_expert_layers(model)
+    trained_layers = [layer for layer in layers if layer.router_trains]
+    if not trained_layers:
         return
     rate = pretraining_bias_rate(steps) if is_pretraining else PUBLISHED_BIAS_RATE
     moves_bias = balances and not hasattr(model, "peft_config")  # An exported adapter could not carry the new bias.
-    count_load(model, layers, bias_rate=rate if moves_bias else 0.0)
-    if balances and not any(layer.bias for layer in layers) and supports_balancing_loss(model):
+    count_load(model, trained_layers, bias_rate=rate if moves_bias else 0.0)
+    if not balances or any(layer.bias for layer in layers):
+        return
+    # The loss sees the choices without the bias. It would upset the load that a published, nonzero bias has evened out.
+    if not is_pretraining and any(layer.has_fixed_bias for layer in layers):
+        return
+    if _can_use_loss(model, layers):
         add_balancing_loss(model, is_pretraining=is_pretraining)
 
 
 def balancing_warning(model: Any) -> str | None:
     """Return a warning if the model has experts that `prepare_experts` cannot balance."""
     layers = find_expert_layers(model)
-    if not layers or any(layer.bias for layer in layers) or supports_balancing_loss(model):
+    if not layers or any(layer.bias for layer in layers) or _can_use_loss(model, layers):
         return None
+    advice = "Use a model_type such as deepseek_v3"
+    if model.can_generate():  # Only a language model gets the loss.
+        advice += ", or qwen3_moe with router_aux_loss_coef above 0"
     return (
         f"The experts are not balanced, because this {type(model).__name__} has neither a router bias nor a "
-        "load-balancing loss. A few experts may get most tokens. Use a model_type such as deepseek_v3, or qwen3_moe "
-        "with router_aux_loss_coef above 0."
+        f"load-balancing loss. A few experts may get most tokens. {advice}."
     )
+
+
+def _can_use_loss(model: Any, layers: Sequence[ExpertLayer]) -> bool:
+    # A table has no logits, and transformers' loss fails if no layer has any.
+    return supports_balancing_loss(model) and not all(layer.routes_by_table for layer in layers)

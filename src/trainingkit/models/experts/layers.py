@@ -46,7 +46,20 @@ class ExpertLayer:
     @property
     def router_trains(self) -> bool:
         """Whether the router, or an adapter on it, has a trainable parameter."""
-        return any(parameter.requires_grad for parameter in self.router.parameters())
+        # `from_pretrained` marks a bias parameter as trainable, but it never gets a gradient.
+        weights = (parameter for name, parameter in self.router.named_parameters() if not name.endswith(BIAS_NAMES))
+        return any(weight.requires_grad for weight in weights)
+
+    @property
+    def has_fixed_bias(self) -> bool:
+        """Whether the router has a bias that cannot be updated, for example because it is a parameter."""
+        tensors = [*self.block.named_parameters(), *self.block.named_buffers()]
+        return self.bias is None and any(name.endswith(BIAS_NAMES) for name, _ in tensors)
+
+    @property
+    def routes_by_table(self) -> bool:
+        """Whether a fixed table gives each token its experts, as in the first layers of DeepSeek-V4."""
+        return type(self.router).__name__.endswith("HashRouter")
 
     @property
     def shows_choices(self) -> bool:
