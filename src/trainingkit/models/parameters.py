@@ -88,6 +88,11 @@ def embeddings(model: nn.Module) -> Sequence[nn.Module]:
     return [module for module in model.modules() if isinstance(module, (*EMBEDDINGS, EmbeddingOrHeadShards))]
 
 
+def is_plain_embedding(module: Any) -> bool:
+    """Return whether a module only looks up rows, and at most scales them."""
+    return type(module) is nn.Embedding or type(module).__name__.endswith("ScaledWordEmbedding")
+
+
 def head(model: nn.Module) -> Sequence[nn.Module]:
     """Return the output head: `get_output_embeddings()` if available, or else the last linear layer, if any."""
     get: Any = getattr(model, "get_output_embeddings", None)

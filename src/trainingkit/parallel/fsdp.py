@@ -24,10 +24,9 @@ from trainingkit.compat.parallel import adopt_replaced_shards, dtensor_like
 from trainingkit.compat.tensors import local_tensor, tree_flatten, tree_unflatten
 from trainingkit.compat.transformers import has_strict_fp32_modules
 from trainingkit.models.deferred import DeferredTensor, load_copy, materialize, replace_data
-from trainingkit.models.forward_wrappers import Slot, wrap_forward
 from trainingkit.parallel.mesh import Mesh
 from trainingkit.parallel.splitting import Chunk
-from trainingkit.precision.embedding_rows import look_up_distinct_rows
+from trainingkit.precision.embedding_rows import sum_embedding_gradients_in_fp32
 from trainingkit.precision.frozen_base import has_half_precision_base
 from trainingkit.recovery import attach_tensors, detach_tensors
 
@@ -82,7 +81,7 @@ def apply_fsdp(chunk: Chunk, experts: Iterable[str], mesh: Mesh, precision: Shar
         embedding, head = ends
         embedding.register_forward_hook(_copy_output)
         if precision.blocks is not None and mesh.axis("shard").device_type == "cpu":
-            wrap_forward(embedding, Slot.DISTINCT_ROWS, look_up_distinct_rows)
+            sum_embedding_gradients_in_fp32(embedding)
         policy = _mp_policy(precision.blocks)  # The embedding's dtype becomes that of the residual stream.
         sharded_embedding = _shard_and_load(embedding, mesh.axis("shard"), mp_policy=policy)
         sharded_embedding.set_unshard_in_backward(False)  # Its backward needs no weight.

@@ -21,6 +21,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import print_line
 from trainingkit.models.chunked_loss import chunked_heads
 from trainingkit.models.chunked_loss.vocabulary import can_split_vocabulary
+from trainingkit.models.parameters import is_plain_embedding
 from trainingkit.parallel.block_plans import check_block_plan, find_block_plan, finish_block_plan
 from trainingkit.parallel.dropout import SplitMasks, has_dropout
 from trainingkit.parallel.mesh import Mesh
@@ -37,7 +38,6 @@ from trainingkit.parallel.tensor_styles import (
     base_layer,
     has_partial_gradients,
     is_linear,
-    is_plain_embedding,
     mark_partial_gradients,
     split_embedding,
     split_layer,

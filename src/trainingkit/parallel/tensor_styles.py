@@ -112,11 +112,6 @@ def add_collectives(layer: Any, style: str, mesh: DeviceMesh) -> None:
     wrap_forward(layer, Slot.TENSOR_PARALLEL, boundary)
 
 
-def is_plain_embedding(module: Any) -> bool:
-    """Return whether a module only looks up rows, and at most scales them."""
-    return type(module) is nn.Embedding or type(module).__name__.endswith("ScaledWordEmbedding")
-
-
 def split_embedding(embedding: Any, mesh: DeviceMesh) -> None:
     """Divide an embedding's tokens among the ranks. With DTensor's own lookup, each rank gets the whole gradient."""
     vocabulary = VocabularySplit(mesh, embedding.num_embeddings)

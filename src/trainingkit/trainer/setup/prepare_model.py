@@ -59,6 +59,7 @@ from trainingkit.parallel.pipeline import Pipeline
 from trainingkit.parallel.splitting import Chunk, SplitModel, split_model
 from trainingkit.parallel.tensor import has_parallel_plan
 from trainingkit.precision.compute import DTYPES, ComputePrecision, choose_compute
+from trainingkit.precision.embedding_rows import sum_embedding_gradients_in_fp32
 from trainingkit.precision.frozen_base import (
     cast_frozen_base,
     convert_base_to_fp16,
@@ -269,6 +270,8 @@ def model_features(model: nn.Module) -> set[Feature]:
 def cast_for_training(model: nn.Module, config: KitConfig, session: Session) -> None:
     """Cast the weights for a run. Every rank must call this."""
     cast_weights(model, config.precision.weights)
+    if config.precision.weights == "bf16" and session.compute != "fp32" and not is_gpu(session.device):
+        sum_embedding_gradients_in_fp32(model)
     if not _has_frozen_base(config):
         return
     base = combined_digest([*pretrained_digests(model).values(), str(len(list(half_precision_base(model))))])
