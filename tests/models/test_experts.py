@@ -11,10 +11,12 @@ import torch
 from transformers import AutoModelForSequenceClassification
 
 from support.families import VOCAB_SIZE, tiny_config, tiny_model
+from trainingkit.core.datainfo import DataInfo
 from trainingkit.models.experts import balancing_warning, prepare_experts
 from trainingkit.models.experts.balancing_loss import PRETRAINING_WEIGHT
 from trainingkit.models.experts.layers import find_expert_layers
 from trainingkit.models.experts.load import MAX_BIAS_RATE, PUBLISHED_BIAS_RATE, expert_loads
+from trainingkit.models.kinds.hf import HfSection
 from trainingkit.models.packing import Form, remove_padding
 from trainingkit.parallel.activation_checkpointing import checkpoint_blocks
 from trainingkit.trainer.loss import loss_weight
@@ -207,6 +209,18 @@ def test_a_model_that_routes_only_by_a_table_trains_without_the_loss() -> None:
     plain = tiny_model("deepseek_v4", use_cache=False).train()
     torch.testing.assert_close(prepared("deepseek_v4")(**padded_batch()).loss, plain(**padded_batch()).loss)
     assert balancing_warning(plain)
+
+
+@pytest.mark.parametrize("init", ["eager", "deferred"])
+def test_a_new_routing_table_spreads_the_tokens_over_all_experts(tmp_path, init: str) -> None:
+    tiny_config("deepseek_v4").save_pretrained(tmp_path)
+    info = DataInfo("text", "language", "", "", 10, 10, vocab_size=VOCAB_SIZE, seq_len=16)
+    model = HfSection(path=tmp_path, from_scratch=True, init=init).build(info)
+    tables = [table for name, table in model.state_dict().items() if name.endswith("tid2eid")]
+    assert tables
+    for table in tables:
+        assert all(len(set(row)) == TOP_K for row in table.tolist())
+        assert table.flatten().bincount(minlength=EXPERTS).min() > table.numel() / EXPERTS / 2
 
 
 def test_a_classifier_is_not_advised_to_use_the_loss() -> None:

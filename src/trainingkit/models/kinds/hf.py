@@ -125,6 +125,7 @@ class HfSection(ModelSection):
 
     def _build(self, info: DataInfo, *, deferred: bool) -> nn.Module:
         from trainingkit.models.deferred import materialize
+        from trainingkit.models.experts.routing_tables import draw_routing_tables
         from trainingkit.models.initialization import build_random
         from trainingkit.models.token_rows import add_token_rows
 
@@ -141,6 +142,7 @@ class HfSection(ModelSection):
                 model, new_tensors = self._load(loader, config, info, absent, deferred=deferred)
             else:
                 model = build_random(_constructor(loader, config), self.init).float()
+                draw_routing_tables(model)
                 new_tensors = []
                 if not deferred:
                     materialize(model)
