@@ -93,5 +93,5 @@ def test_report_shows_the_unscaled_loss_of_each_step(tmp_path):
     assert sum(step.wire_bytes for step in ranks[0].steps) == 4 * 4  # One fp32 gradient per step.
     assert run_cli(["report", str(run.root), "--price-per-hour", "1"], cwd=tmp_path).code == 0
     for page in (run.report.read_text(), LiveReport(run).html()):
-        assert "fell from 16.00 to 0.25" in page and "It finished at step 4" in page
+        assert "fell from 16.00 to 0.25" in page and "Finished 4 steps" in page
         assert "recipe.toml is missing" not in page

@@ -13,7 +13,7 @@ from ranks.cli import orphans, run_cli
 from support.elastic_runs import DEADLINE_S, ENDLESS, Hosts, settings
 from support.shared_files import write
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch.job_status import JobStatus
+from trainingkit.report.status import read_status
 
 ATTACHED = """
 import time, torch, trainingkit as tk
@@ -91,7 +91,7 @@ def test_job_with_a_range_of_hosts_shows_its_progress_and_stops_on_all_hosts(tmp
         hosts.start(0, "launch", "--hosts", "1:2", "--trusted-network", *LISTEN, "attached.py")
         hosts.start(1, "launch", "--join", hosts.expect(0, r"join (127\S+)\s")[1], "attached.py")
         run = RunFolder(next(tmp_path.glob("h0/runs/launch-*")))
-        until(lambda: JobStatus.read(run).steps, deadline_s=DEADLINE_S, what="the first step")
+        until(lambda: read_status(run).state == "training", deadline_s=DEADLINE_S, what="the first step", every_s=0.2)
         assert run_cli(["stop", str(run.root)], cwd=tmp_path).code == 0
         assert [command.wait(DEADLINE_S).code for command in hosts.commands.values()] == [75, 0]
-        assert JobStatus.read(run).state == "stopped"
+        assert read_status(run).state == "stopped"

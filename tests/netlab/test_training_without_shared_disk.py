@@ -9,7 +9,7 @@ import pytest
 
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.report.rundata import read_run
-from trainingkit.report.summary import ending
+from trainingkit.report.status import read_status
 from trainingkit_lab.netlab import Lab, LabSpec
 
 COMMAND = [sys.executable, "-m", "trainingkit"]
@@ -47,5 +47,6 @@ def test_hosts_with_separate_disks_resume_and_export_the_same_model(can_lab: Non
     for run in (RunFolder(folder / "run") for folder in folders):
         report = read_run(run)
         assert [[record.step for record in rank.steps] for rank in report.ranks] == [list(range(1, STEPS + 1))] * 2
-        assert (ending(report).status, report.attempts, report.repeated_steps, report.warnings) == ("done", 2, 0, ())
+        assert read_status(report.folder).state == "finished"
+        assert (report.attempts, report.repeated_steps, report.warnings) == (2, 0, ())
         assert report.evals and run.report.exists()

@@ -10,8 +10,9 @@ import report_runs as runs
 from trainingkit.core.records import Record
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.report import RunData, read_run, render, steptable
-from trainingkit.report.figures import loss_against_step
+from trainingkit.report.figures import loss_against_step, tokens_per_second
 from trainingkit.report.host_lanes import host_lanes
+from trainingkit.report.tables import attempts_table
 
 RELEASED = Path(__file__).parents[1] / "released"
 
@@ -41,11 +42,12 @@ A, B, C = ("vm", 0, 1), ("vm", 0, 2), ("vm", 0, 3)
         ),
         (
             [(0, [A, B, C]), (10, [A, C]), (20, [A, C, ("vm", 0, 4)])],
-            {"vm #1": [(0, 30)], "vm #2": [(0, 10), (20, 30)], "vm #3": [(0, 30)]},
+            {"vm (rank 0)": [(0, 30)], "vm (rank 2)": [(0, 10), (20, 30)], "vm (rank 1)": [(0, 30)]},
         ),
+        ([(0, [A, B]), (10, [B])], {"vm (left #1)": [(0, 10)], "vm (rank 0)": [(0, 30)]}),
         ([(0, [A]), (10, [A, ("b", 0, 2)]), (5, [B])], {"vm": [(0, 30)]}),
     ],
-    ids=["two workers on a host", "a host returns", "same names", "a restart discards steps"],
+    ids=["two workers on a host", "a host returns", "same names", "one of them leaves", "a restart discards steps"],
 )
 def test_lanes_follow_hosts_across_attempts(tmp_path, attempts, lanes):
     assert dict(host_lanes(run_with_attempts(tmp_path, attempts), 30)) == lanes
@@ -59,7 +61,8 @@ def test_host_without_records_gets_a_lane_from_its_join_event(tmp_path):
 
 def test_released_open_run_has_a_lane_for_each_host():
     run = read_run(RunFolder(RELEASED / "saved-83e14c14/host-0/open"))
-    assert dict(host_lanes(run, 205)) == {"vm #1": [(0, 205)], "vm #2": [(141, 205)], "vm #3": [(194, 205)]}
+    lanes = {"vm (rank 0)": [(0, 205)], "vm (rank 1)": [(141, 205)], "vm (rank 2)": [(194, 205)]}
+    assert dict(host_lanes(run, 205)) == lanes
 
 
 @pytest.mark.parametrize("hosts", [1, 64])
@@ -85,6 +88,17 @@ def test_report_opens_with_the_loss_plot_and_marks_joins_and_failures(tmp_path):
     assert page.index('id="loss-step"') < page.index('class="cards"')
 
 
+def test_report_of_hosts_on_one_machine_marks_their_changes_and_explains_the_missing_speedup(tmp_path):
+    changes = [runs.event(10, "join", attempt=2), runs.event(20, "leave", attempt=3)]
+    run = run_with_attempts(tmp_path, [(0, [A]), (10, [A, B]), (20, [A]), (25, [C])], *changes)
+    table = steptable.build(run.ranks)
+    marks = tokens_per_second(table, run.member_changes).data[1:]
+    assert {trace["name"]: trace["x"][0] for trace in marks} == {"joined (1)": 10, "failed or left (1)": 20}
+    assert [row[0] for row in attempts_table(run).rows] == ["start 1", "workers changed", "workers changed", "start 2"]
+    page = render(run, live=True)
+    assert "It was started 2 times." in page and "Hosts on one machine are not compared" in page
+
+
 def test_loss_legend_has_at_most_five_entries_and_keeps_every_event(tmp_path):
     kinds = ["snapshot", "rung", "balance", "sync", "resume", "abort", "join", "leave"]
     events = [runs.event(step, kind) for step, kind in enumerate(kinds, 1)]
@@ -98,4 +112,4 @@ def test_loss_legend_has_at_most_five_entries_and_keeps_every_event(tmp_path):
 def test_traffic_saving_ignores_steps_of_a_single_rank(tmp_path):
     alone = [runs.step(number, wire_bytes=0) for number in range(1, 10)]
     run = run_with_attempts(tmp_path, [(0, [A]), (10, [A, B])], *alone)
-    assert "a rank sent 4 kB per step" in render(run, live=True)
+    assert "All ranks together sent 8 kB. On average a rank sent 4 kB per step" in render(run, live=True)

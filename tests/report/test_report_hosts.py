@@ -99,7 +99,8 @@ def outsider(number, kind, name, **more):
 
 
 def test_status_and_report_show_roles_shares_links_and_the_limit(tmp_path, capsys):
-    changes = [outsider(1, "spare", "old"), event(2, "resume"), outsider(3, "spare", "h2"), outsider(4, "join", "h2")]
+    resume = event(2, "resume", detail={"continues": True})
+    changes = [outsider(1, "spare", "old"), resume, outsider(3, "spare", "h2"), outsider(4, "join", "h2")]
     changes += [outsider(4, "spare", "h3"), outsider(4, "excluded", "h4"), outsider(4, "spare", "h1", is_partial=True)]
     summary = hosts_event([[8, 1.0, 0.0], [4, 1.0, 0.0], [4, 1.0, 0.0]])
     run = make_run(tmp_path / "run", {0: [start(0, 3), step(5), *changes, summary]})

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import base64
 import json
+import os
 import re
+from dataclasses import asdict
 
 import pytest
 import report_runs as runs
@@ -15,7 +17,7 @@ from trainingkit.cluster.speed import SpeedReport
 from trainingkit.core import decisions
 from trainingkit.core.answers import Answer, Answers
 from trainingkit.core.errors import RunFolderError
-from trainingkit.core.records import SPEED_EVENT, EventRecord, Record
+from trainingkit.core.records import SPEED_EVENT, Record
 from trainingkit.report import read_run, render, write
 from trainingkit.report.page import script_json
 
@@ -39,7 +41,8 @@ def test_typical_report_has_all_plots_tables_and_summaries(tmp_path):
     text = strip_scripts_and_styles(page)
     for words in (
         "a-run", "Validation bits per byte fell from 7.98", "Rank 1 on host-b was slowest", "llama, 6.3 M parameters",
-        "It finished at step 160.", "kind = &#34;adamw&#34;", "AMD EPYC 9B14", "25.8 GB", "PSF-2.0", "3f3f3f",
+        "Finished 160 steps", "kind = &#34;adamw&#34;", "AMD EPYC 9B14", "25.8 GB", "PSF-2.0", "3f3f3f",
+        "All ranks together sent 8.06 GB. Codec: all|int4(block=64).",
         "4 files that are not UTF-8 were left out.", "2 cores for 2 workers.", "snapshots/step-160 is whole",
         "1 of 160 steps aborted", "Glossary",
     ):  # fmt: skip
@@ -85,8 +88,7 @@ def test_corrupt_answers_file_gives_a_report_warning(tmp_path, content):
 def test_the_page_shows_the_speedup_that_the_terminal_has_printed_last(tmp_path, solo_speeds, figure):
     records: list[Record] = [runs.start(0, 1), runs.step(1), runs.step(2)]
     for step, speeds in enumerate([[0.5, 0.5], solo_speeds] if solo_speeds else [], 1):
-        printed = SpeedReport(["a", "b"]).format(speeds, "")
-        records.append(EventRecord(attempt=1, step=step, time_s=step, event=SPEED_EVENT, text=printed))
+        records.append(runs.event(step, SPEED_EVENT, detail=asdict(SpeedReport(["a", "b"]).speedup(speeds))))
     text = strip_scripts_and_styles(render(read_run(runs.make_run(tmp_path, {0: records}))))
     assert ("Did more hosts help?" in text) == ("fastest host (b) would need" in text) == bool(figure)
     assert not figure or f"{figure} <small>the speed of the fastest host alone (estimate)" in text
@@ -197,6 +199,11 @@ def test_report_command_writes_and_prints_the_output_path(tmp_path, capsys):
     assert capsys.readouterr().out == f"The page is {run.report}\n" and run.report.is_file()
     report(run.root, output=tmp_path / "other.html")
     assert (tmp_path / "other.html").read_text(encoding="utf-8").startswith("<!doctype html>")
+
+
+def test_report_of_a_folder_whose_name_is_not_utf8_is_written(tmp_path):
+    run = runs.make_run(tmp_path / os.fsdecode(b"caf\xe9"), {0: [runs.start(), runs.step(1)]})
+    assert "<h1>caf?</h1>" in write(run).read_text(encoding="utf-8")
 
 
 def test_a_folder_without_a_run_and_an_unwritable_output_are_refused(tmp_path):

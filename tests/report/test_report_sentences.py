@@ -2,10 +2,6 @@
 
 from __future__ import annotations
 
-import dataclasses
-import os
-import socket
-import time
 from pathlib import Path
 
 import pytest
@@ -164,44 +160,9 @@ def test_rank_from_an_earlier_attempt_is_excluded_and_named(tmp_path):
     assert [r.rank for r in comparison.ranks] == [0] and comparison.left_out == (1,)
 
 
-def describe_ending(run) -> str:
-    data = read_run(run)
-    return sentences.ending_sentence(summary.ending(data), data.attempts, 160)
-
-
-def test_ending_sentence_matches_the_outcome(tmp_path):
-    rows: dict[int, list[Record]] = {r: [runs.start(r, 2), runs.step(1)] for r in range(2)}
-    run = runs.make_run(tmp_path, rows)
-    assert describe_ending(run) == "No rank recorded an outcome: the run is still active, or was killed after step 160."
-    runs.end(run, 2)
-    assert describe_ending(run) == "It finished at step 160."
-    runs.end(run, 2, "preempted", 80)
-    assert describe_ending(run) == "Stopped on request after step 80; the state is saved."
-    runs.end(run, 1, "failed", 81, host="host-a", message="The disk is full.\n  field: x")
-    assert summary.ending(read_run(run)).message.endswith("The disk is full.\n  field: x")
-    assert describe_ending(run) == "Rank 0 on host-a failed at step 81."
-
-
-def test_process_liveness_distinguishes_running_from_killed(tmp_path):
-    here = runs.start(host=socket.gethostname(), pid=os.getpid(), time_s=time.time())
-    run = runs.make_run(tmp_path / "alive", {0: [here, runs.step(1)]})
-    assert describe_ending(run).startswith("It is still running; step 160")
-    gone = dataclasses.replace(here, pid=runs.DEAD_PID)
-    run = runs.make_run(tmp_path / "gone", {0: [gone, runs.step(1)]})
-    assert describe_ending(run).startswith("Rank 0 died: it recorded no outcome, so it was killed")
-
-
-def test_killed_rank_is_blamed_instead_of_its_peer(tmp_path):
-    run = runs.make_run(tmp_path, {r: [runs.start(r, 2), runs.step(1)] for r in range(2)})
-    runs.end(run, 1, "failed", 1, message="Lost rank 1.", secondary=True)
-    assert describe_ending(run).startswith("Rank 1 died: it recorded no outcome")
-
-
 def test_summary_reports_early_stop_attempts_and_planned_steps():
-    end = summary.Ending("done", "")
-    assert sentences.ending_sentence(end, 3, 90, "no gain in 5 evaluations") == (
-        "It finished at step 90. It stopped early: no gain in 5 evaluations It took 3 attempts."
-    )
+    assert sentences.attempts_sentence(3, "No gain.") == "It stopped early: No gain. It was started 3 times."
+    assert sentences.attempts_sentence(1) == ""
     text = sentences.run_sentence({"name": "llama", "parameters": 6.3e6}, {"name": "text"}, 1, 90, 1600)
     assert text == "llama, 6.3 M parameters on text; 1 worker, 90 steps of 1 600 planned."
     assert sentences.run_sentence({}, {}, 2, 0, None) == "model not recorded; 2 workers, 0 steps."

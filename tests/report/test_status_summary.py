@@ -11,13 +11,12 @@ import pytest
 from report_runs import end, evaluation, event, make_run, start, step
 
 from trainingkit.cli.status import status
-from trainingkit.cluster.speed import describe_gain
+from trainingkit.core.job_progress import JobProgress
 from trainingkit.core.records import writer_id
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.summary import MissingHost, Speedup
 from trainingkit.launch.hosts.host_record import HostRecord
 from trainingkit.launch.hosts.leftovers import Leftovers
-from trainingkit.launch.job_status import JobStatus
 from trainingkit.launch.json_files import write_report
 from trainingkit.report import write
 from trainingkit.report.status import read_status
@@ -34,7 +33,7 @@ def _default_screen(tmp_path, monkeypatch):
 
 
 def speed(number, factor, **more):
-    return event(number, "speed", f"Measured speed: {describe_gain(factor, 'desktop')}.", **more)
+    return event(number, "speed", detail={"factor": factor, "fastest_host": "desktop"}, **more)
 
 
 def change(number, kind, name, attempt, **detail):
@@ -62,7 +61,7 @@ def test_status_and_report_of_an_active_run_name_the_time_left_and_a_missing_mac
         assert "trainingkit stop shop" in text
     assert "The validation loss fell from 6.36 to 5.64." in shown
     assert re.search(r"gaming-pc +missing +0%", shown)
-    assert "as fast as" not in shown, "that speed needed the missing machine"
+    assert "as fast as" not in shown and "1.50x" not in page, "that speed needed the missing machine"
     assert "Tiny-Instruct" in page
 
 
@@ -71,7 +70,7 @@ def test_status_and_report_of_an_active_run_name_the_time_left_and_a_missing_mac
     [
         ([change(2, "leave", "a", 2), change(3, "join", "b", 3)], [MissingHost("a", 2)]),
         ([change(2, "leave", "a", 2), change(3, "join", "a", 3)], []),
-        ([change(2, "leave", "a", 2), event(3, "resume", "Continuing after step 3.")], []),
+        ([change(2, "leave", "a", 2), event(3, "resume", detail={"continues": True})], []),
         ([change(2, "leave", "a", 2), event(3, "resume", "Rank 1 received 1 MB.")], [MissingHost("a", 2)]),
         ([change(2, "leave", "a", 2, is_partial=True)], []),
         ([change(2, "leave", "a", 2, members=["a"], is_partial=False)], [MissingHost("a", 2)]),
@@ -136,9 +135,9 @@ def test_a_lender_sees_its_share_and_keeps_a_result_that_the_owner_lacks(
 def test_a_launch_job_has_the_same_summary(tmp_path, monkeypatch):
     monkeypatch.setattr("trainingkit.core.run_index.is_active", lambda _: True)
     run = make_run(tmp_path / "run", {0: [start(0, 3, total_steps=None), step(1, 5.5), step(2, 2.1)]}, recipe=None)
-    summary = {"speed": describe_gain(1.5, "desktop")}
-    write_report(run.job, JobStatus("training", steps=2, summary=summary, missing=[MissingHost("laptop", 2, True)]))
-    assert read_status(run).speedup == Speedup(1.5, "desktop")
+    missing = [MissingHost("laptop", 2, True)]
+    stepped_s = time.time() + 3600  # However slow the test is, the next step is not overdue.
+    write_report(run.job, JobProgress(2, stepped_s=stepped_s, speedup=Speedup(1.5, "desktop"), missing=missing))
     assert read_status(run).describe() == [
         "It is at step 2. Only the script knows how many steps are left.",
         "The training loss fell from 5.50 to 2.10.",
@@ -150,9 +149,10 @@ def test_a_launch_job_has_the_same_summary(tmp_path, monkeypatch):
 def test_a_launch_job_of_known_length_shows_the_time_left(tmp_path):
     steps = [replace(step(number), time_s=1000.0 + 30 * number) for number in (1, 2, 3)]
     run = make_run(tmp_path / "run", {0: [start(0, 3, total_steps=None), *steps]}, recipe=None)
-    write_report(run.job, JobStatus("training", steps=4, total_steps=20))
-    assert read_status(run, is_active=True).describe()[0] == "It is at step 4 of 20, with about 8 min left."
-    assert read_status(run, is_active=False).left_s is None
+    write_report(run.job, JobProgress(4, 20, stepped_s=time.time() + 3600))
+    with run.locked():
+        assert read_status(run).describe()[0] == "It is at step 4 of 20, with about 8 min left."
+    assert read_status(run).left_s is None
 
 
 def test_only_a_level_that_changes_the_result_is_announced_and_only_once():

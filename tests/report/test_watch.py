@@ -12,7 +12,7 @@ from report_watching import watching
 from trainingkit.cli.report import watch
 from trainingkit.core.errors import ConfigError
 from trainingkit.report import read_run, steptable
-from trainingkit.report.cards import cost_card, state_card
+from trainingkit.report.cards import cost_card, members_card
 from trainingkit.report.page import collect_warnings
 
 
@@ -42,6 +42,8 @@ def test_only_the_report_is_served_and_only_on_loopback_with_the_token(tmp_path)
         assert {address.ip for address in listening if address.port == port} == {"127.0.0.1"}
         with pytest.raises(ConfigError, match="already in use"):
             watch(run.root, port=port)
+        run.root.rename(tmp_path / "moved")
+        assert http_get(port, root)[0] == 410
 
 
 @pytest.mark.parametrize("option", [{"port": 70000}, {"price_per_hour": -1.0}, {"price_per_hour": float("nan")}])
@@ -57,7 +59,7 @@ def test_cost_per_token_is_independent_of_delayed_remote_records(tmp_path, remot
     run = read_run(runs.make_run(tmp_path / "run", records))
     table = steptable.build(run.ranks)
     assert cost_card(run, table, 36.0, "tokens").figure == "3.00"  # 12 million tokens per hour
-    assert ("share this disk" in state_card(run, table).sentences[-1]) == (remote_steps < 10)
+    assert ("share this disk" in members_card(run, table).sentences[-1]) == (remote_steps < 10)
 
 
 def test_report_without_rank_0_metrics_explains_the_missing_evaluations(tmp_path):
@@ -74,7 +76,7 @@ def test_status_card_lists_host_changes_and_the_latest_compression_level(tmp_pat
         1: [runs.start(1, 2), runs.start(1, 2, host="host-c", **second)],
     }
     run = read_run(runs.make_run(tmp_path / "run", records))
-    assert state_card(run, steptable.build(run.ranks)).sentences == (
+    assert members_card(run, steptable.build(run.ranks)).sentences == (
         "Hosts: host-a, host-c.",
         "host-b left after step 5.",
         "host-c joined after step 5.",

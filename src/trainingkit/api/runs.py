@@ -312,7 +312,7 @@ class Run:
     def _repr_html_(self) -> str:
         """Embed the report in a sandboxed frame, because a hosted notebook cannot load files from its kernel's disk."""
         # Without this base, a link to a section would load the notebook's own address into the frame.
-        page = render(read_run(self._run), folder=self._run).replace("<head>", '<head><base href="about:srcdoc">', 1)
+        page = render(read_run(self._run)).replace("<head>", '<head><base href="about:srcdoc">', 1)
         page, summary = html.escape(page), html.escape(repr(self)[1:-1])
         attributes = 'title="Report" sandbox="allow-scripts" style="width: 100%; height: 720px; border: 0"'
         return f'<p>{summary}</p><iframe {attributes} srcdoc="{page}"></iframe>'

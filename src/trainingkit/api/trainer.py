@@ -81,7 +81,7 @@ class Trainer(trainer.Trainer):
         result = super().fit(capture=capture, joins=joins)
         if result.leads_disk:
             try:
-                write(result.run)
+                write(result.run, has_ended=True)
             except RunFolderError as error:
                 LOG.warning("%s", error)
         return result

@@ -150,6 +150,8 @@ def run_folder(path: Path, *, may_be_job: bool = False) -> RunFolder:
             next_step="See it with `trainingkit status`. To continue it, run its `launch` and `join` commands again.",
         )
     if run.hosts.is_file() and run.is_in_use():
+        if may_be_job:  # A command that shows a job needs no recipe.
+            return run
         raise RunFolderError(
             "This run has not started training: it is waiting for its hosts.",
             field="RUN",

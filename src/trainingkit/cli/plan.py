@@ -16,7 +16,7 @@ from trainingkit.cli.progress import display_progress
 from trainingkit.cli.recipe_options import Settings
 from trainingkit.core import toml
 from trainingkit.core.errors import ConfigError
-from trainingkit.core.output_paths import check_output_file
+from trainingkit.core.output_paths import check_output_file, check_page_file
 from trainingkit.core.status import Status
 from trainingkit.core.units import parse_count, parse_seconds
 
@@ -152,7 +152,7 @@ def plan(
     from trainingkit.planner.output import answer_table
 
     check_output_file(output, "--output", [model, cluster])
-    check_output_file(page, "--page", [model, cluster])
+    check_page_file(page, "--page", [model, cluster])
     tokens = _parse_target_tokens(target_tokens)
     mtbf_s = None if mtbf is None else parse_seconds(mtbf, field="--mtbf")
     with display_progress() as show:

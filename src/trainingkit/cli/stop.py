@@ -133,10 +133,10 @@ def _wait_until_stopped(folder: RunFolder, wait_s: float) -> None:
 
 
 def _report_job_end(folder: RunFolder) -> int:
-    from trainingkit.launch.job_status import JobStatus
+    from trainingkit.report.status import read_status
 
-    status = JobStatus.read(folder)
-    if status is None or status.state not in ("stopped", "finished"):
+    status = read_status(folder, has_ended=True)
+    if status.state not in ("stopped", "finished"):
         raise ClusterError("The job failed before it could stop.", next_step=f"See {short_path(folder.output)}.")
     print_line(status.message or "The job finished before it could stop.")
     return exitcodes.DONE

@@ -20,7 +20,7 @@ from trainingkit.cluster.rank import find_place
 from trainingkit.config.outputs import check_output_paths
 from trainingkit.config.pretrain import with_pretraining_plan
 from trainingkit.config.recipe import Recipe
-from trainingkit.core import exitcodes, toml
+from trainingkit.core import command_state, exitcodes, toml
 from trainingkit.core.answers import Answers
 from trainingkit.core.bucket_state import BucketState, own_url
 from trainingkit.core.datainfo import DataInfo
@@ -72,6 +72,8 @@ def conclude(run: RunFolder, verdict: Verdict) -> int:
     if verdict.exit_code == exitcodes.DONE:
         _conclude_finished(run, verdict)
         return exitcodes.FAILED if _report_missing_upload(run) else verdict.exit_code
+    if verdict.exit_code != exitcodes.PREEMPTED:
+        command_state.note("failed", verdict.message)
     if verdict.status == SAVED_ELSEWHERE:
         sys.stderr.write(f"error: {verdict.message}\n")
         return verdict.exit_code
@@ -130,7 +132,7 @@ def _conclude_finished(run: RunFolder, verdict: Verdict) -> None:
             print_line(line)
     for line in traffic_lines(run):
         print_detail(line)
-    status = read_status(run, is_active=False)
+    status = read_status(run, has_ended=True)
     for line in itertools.chain(status.describe(), comparison_lines(run, status.step)):
         print_line(printable(line))
     if script is not None:  # its kit has printed the report's path

@@ -195,10 +195,10 @@ class JobClock:
         return max(0.0, elapsed_s + self.saved_s + speedup * remaining_s) / (elapsed_s + remaining_s + merge_s)
 
 
-def describe_gain(gain: float, fastest_host: str) -> str:
-    """Return the words with which details and records state a speedup. `core.summary.Speedup.find` reads them."""
-    text = f"{gain:.2f} times that of the fastest host ({fastest_host}) alone"
-    return f"{text}, so one host would be faster" if gain < SLOWDOWN else text
+def describe_gain(speedup: Speedup) -> str:
+    """Return the words with which the details state a speedup."""
+    text = f"{speedup.factor:.2f} times that of the fastest host ({speedup.fastest_host}) alone"
+    return f"{text}, so one host would be faster" if speedup.is_slowdown else text
 
 
 class SpeedReport:
@@ -215,6 +215,13 @@ class SpeedReport:
         self._agent = active_agent()
         self._bytes_at_start = _read_interfaces()
 
+    def speedup(self, solo_speeds: Sequence[float]) -> Speedup | None:
+        """Return the run's speedup, or None for one host or incomplete measurements."""
+        factor = find_speedup(solo_speeds)
+        if factor is None:
+            return None
+        return Speedup(factor, self._hosts[solo_speeds.index(max(solo_speeds))])
+
     def take_news(self, solo_speeds: Sequence[float], quality: str) -> bool:
         """Return whether the user has yet to be told about this speed or quality note, and count it as told."""
         speedup = find_speedup(solo_speeds)
@@ -230,11 +237,10 @@ class SpeedReport:
 
     def take_warning(self, solo_speeds: Sequence[float]) -> str:
         """Return a sentence the first time that one host would be faster, and otherwise ""."""
-        factor = find_speedup(solo_speeds)
-        if self._has_warned or factor is None or factor >= SLOWDOWN:
+        speedup = self.speedup(solo_speeds)
+        if self._has_warned or speedup is None or not speedup.is_slowdown:
             return ""
         self._has_warned = True
-        speedup = Speedup(factor, self._hosts[solo_speeds.index(max(solo_speeds))])
         return f"Note: The run is currently {speedup.describe()}."
 
     def describe(self, solo_speeds: Sequence[float], quality: str) -> dict[str, str]:
@@ -242,9 +248,8 @@ class SpeedReport:
         if len(self._hosts) < 2:
             return {}
         entries = {}
-        if speedup := find_speedup(solo_speeds):
-            fastest = self._hosts[solo_speeds.index(max(solo_speeds))]
-            entries["speed"] = describe_gain(speedup, fastest)
+        if speedup := self.speedup(solo_speeds):
+            entries["speed"] = describe_gain(speedup)
         with contextlib.suppress(OSError):  # The agent may have ended.
             entries["sent"] = self._describe_traffic()
         entries["quality"] = quality.removesuffix(".") or "no known cost"

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import fnmatch
 import os
+import re
 from collections.abc import Iterable
 from pathlib import Path
 
@@ -14,6 +16,9 @@ from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_names
 
 MAX_NAMED_FILES = 5
+PAGE_HEAD_BYTES = 8192
+_PAGE_HEAD = rb"\s*<!doctype html>.*<title>[^<]* - TrainingKit( run)?</title>"
+"""How every HTML page of every release begins."""
 
 
 def check_output_file(path: Path | None, option: str, inputs: Iterable[str | Path | None] = ()) -> None:
@@ -33,6 +38,21 @@ def check_output_file(path: Path | None, option: str, inputs: Iterable[str | Pat
             raise _refusal(f"The output would replace a file of the run {short_path(root)}.", option, path)
     if os.access(target, os.F_OK) and any(_is_part_of(target, str(each)) for each in inputs if each):
         raise _refusal("The output would replace an input.", option, path)
+
+
+def check_page_file(path: Path | None, option: str, inputs: Iterable[str | Path | None] = ()) -> None:
+    """Like `check_output_file`, for an HTML page, which may replace only an earlier page or an empty file."""
+    check_output_file(path, option, inputs)
+    # Writing reports any other kind of path.
+    if path is not None and os.path.isfile(path) and not _is_page_or_empty(path):  # noqa: PTH113
+        raise _refusal("The page would replace a file that is not a page of TrainingKit.", option, path)
+
+
+def _is_page_or_empty(path: Path) -> bool:
+    with contextlib.suppress(OSError), open(path, "rb") as file:
+        head = file.read(PAGE_HEAD_BYTES)
+        return not head or re.match(_PAGE_HEAD, head, re.DOTALL) is not None
+    return False
 
 
 def check_new_run_folder(run: RunFolder, *, field: str) -> None:

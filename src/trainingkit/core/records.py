@@ -27,6 +27,7 @@ PHASES = ("input", "forward", "backward", "encode", "wire", "decode", "stall", "
 time that did not overlap with the backward pass; overlapped time is recorded in `hidden`.
 """
 SPEED_EVENT = "speed"
+"""The event whose `detail` has the fields of a `core.summary.Speedup`, once one has been measured."""
 HOSTS_EVENT = "hosts"
 """The periodic event whose `detail` describes the links and the work of invited hosts."""
 EXPERTS_EVENT = "experts"

@@ -23,7 +23,7 @@ _TOP_FILES = (
     *("output.log", "outputs.jsonl", "precision.json", "previous.jsonl", "received.json", "recipe.toml", "report.html"),
     *("script.json", "sharded.jsonl", "skips.json", "stop", "tracker-id", "unfinished", LEDGER),
     *("audience", "best-files.json", "choices.lock", "retired.jsonl", ".lock", ".first-launch", ".latest-launch"),
-    *("bucket.json", ".bucket-lock"),
+    *("bucket.json", ".bucket-lock", ".command-state", ".worker-wait"),
 )
 _SCRATCH_FOLDERS = ("exchange", "previous")
 """A launcher empties these folders at every start."""

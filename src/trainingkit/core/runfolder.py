@@ -20,7 +20,9 @@ history.json            run ID and rollbacks             compared between hosts 
 branches.json           the branches of an open run      written by each disk's first rank, compared at a join
 hosts.json              this host's place in the run     written by the launcher, read by resume and join
 script.json             the command of a script          written by the launcher, read by resume and join
-job.json                the state of a `launch` job      written by the launcher, read by status and stop
+job.json                the progress of a `launch` job   written by the launcher, read by status
+.command-state          what the command does now        written by the launcher, read by status
+.worker-wait            why a worker takes no steps      written by that worker, read by status
 work/                   a received script, its outputs   written by join and by the script
 unfinished              a command has yet to complete    written and removed by the launcher, read by status
 best-checkpoint/        link to a Trainer's best one     written by the script's worker, copied by spares
@@ -129,8 +131,18 @@ class RunFolder:
 
     @property
     def job(self) -> Path:
-        """The file that records the state of a job of `launch --hosts N`."""
+        """The file that records the progress of a job of `launch --hosts N`, and marks the folder as a job's."""
         return self.root / "job.json"
+
+    @property
+    def command_state(self) -> Path:
+        """The file in which the launcher notes that it waits, starts workers or has failed."""
+        return self.root / ".command-state"
+
+    @property
+    def worker_wait(self) -> Path:
+        """The file in which a worker notes why it takes no steps."""
+        return self.root / ".worker-wait"
 
     @property
     def work(self) -> Path:
@@ -231,7 +243,7 @@ class RunFolder:
     def remove_unused(self) -> None:
         """Remove the folder of a launch that was refused before training, unless it contains other files."""
         with contextlib.suppress(OSError):
-            for file in (self.hosts, self.output, self.root / ".lock"):
+            for file in (self.hosts, self.output, self.command_state, self.root / ".lock"):
                 file.unlink(missing_ok=True)
             for folder in (*self.root.iterdir(), self.root):
                 folder.rmdir()

@@ -5,20 +5,16 @@
 
 from __future__ import annotations
 
-import re
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from trainingkit.core.records import EventRecord
+from trainingkit.core.records import SPEED_EVENT, EventRecord
 from trainingkit.core.units import format_plural, format_seconds
 
 SLOWDOWN = 0.97
 """The speedup below which the user is told that one host would be faster."""
 LEAST_SPEEDUP = 1.05
 """A smaller speedup would be rounded to 1.0."""
-RESUMED = "Continuing after step"
-"""Starts the message of a resumed run."""
-_STATED_SPEEDUP = re.compile(r"(\d{1,6}\.\d\d) times that of the fastest host \((.{1,255}?)\) alone")
 
 
 @dataclass(frozen=True)
@@ -29,10 +25,12 @@ class Speedup:
     fastest_host: str
 
     @staticmethod
-    def find(text: str) -> Speedup | None:
-        """Return the speedup that `cluster.speed.describe_gain` has stated in a message or a record, if any."""
-        match = _STATED_SPEEDUP.search(text)
-        return Speedup(float(match[1]), match[2]) if match else None
+    def from_event(event: EventRecord) -> Speedup | None:
+        """Return the speedup in a speed event, or None for another event, or if none was measured."""
+        factor = event.detail.get("factor")
+        if event.event != SPEED_EVENT or not isinstance(factor, (int, float)):
+            return None
+        return Speedup(factor, str(event.detail.get("fastest_host")))
 
     @property
     def is_slowdown(self) -> bool:
@@ -61,12 +59,17 @@ class MissingHost:
         return f"{self.name} {'stopped answering' if self.is_silent else 'left'} after step {self.step}."
 
 
+def is_resume(event: EventRecord) -> bool:
+    """Return whether the run has continued from a snapshot here. Notices about snapshots share the event's name."""
+    return event.event == "resume" and bool(event.detail.get("continues"))
+
+
 def find_missing(events: Iterable[EventRecord]) -> list[MissingHost]:
     """Return the machines that have left since the last resume, and have not joined again."""
     missing: dict[str, MissingHost] = {}
     for event in events:
         detail = event.detail
-        if event.event == "resume" and str(event.text).startswith(RESUMED):  # Snapshot copies have this category too.
+        if is_resume(event):
             missing.clear()
         for name in _listed_names(detail.get("hosts")):
             if event.event == "join":

@@ -4,7 +4,7 @@
     checks, extension       refuse bad input before any worker starts, and extend a pretraining run
     workload                what a host trains
     console, console_tee    keep the command alive without its terminal, log its output, and detach it
-    json_files, job_status  the small files that other commands read
+    json_files              the small files that other commands read
     hosts/                  how the launchers of a run meet, and what they agree on
     workers/                how one launcher starts, watches and restarts its workers
     sharing/                how files cross between hosts

@@ -26,7 +26,7 @@ from pathlib import Path
 from typing import Any
 
 from trainingkit.cluster.rank import find_place
-from trainingkit.core import run_index
+from trainingkit.core import command_state, run_index
 from trainingkit.core.errors import ConfigError, TrainingKitError
 from trainingkit.core.files import short_path
 from trainingkit.core.logging import TEE_VARIABLE, print_line, stream_identity
@@ -110,6 +110,7 @@ def record(run: RunFolder, *, owns_folder: bool = True) -> None:
         owns_folder: False if another host writes output.log on a shared disk.
     """
     run_index.add(run, None if _console.tee is None else os.getpid())
+    command_state.begin(run if owns_folder else None)
     report_result(folder=str(run.root))
     if _console.tee is not None:
         log = run.output if owns_folder else run.output.with_name(f"output-{socket.gethostname()}.log")
@@ -155,6 +156,8 @@ def report_result(**values: Any) -> bool:
 
 def report_error(error: TrainingKitError) -> bool:
     """Send an error to the calling Python function, which raises it. Return whether printing it is unnecessary."""
+    if _console.run is not None:  # In a program that calls commands as functions, the run may be an earlier one's.
+        command_state.note("failed", str(error))
     details = {name: getattr(error, name) for name in ("problem", "field", "found", "expected", "next_step")}
     classes = [each.__name__ for each in type(error).__mro__]
     return report_result(error=details, classes=classes) and _console.log is None

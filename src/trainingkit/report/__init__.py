@@ -1,7 +1,8 @@
 """Generate a self-contained HTML report for a run.
 
-`write(run)` writes the report. `read_run`, `steptable.build`, `summary`, `sentences` and `figures` can also be used on
-their own.
+`write(run)` writes the report. `state` decides the state of a run for every screen and page, `status` summarizes the
+run, and `comparison` compares several. `read_run`, `steptable.build`, `summary`, `sentences` and `figures` can also be
+used on their own.
 
     >>> import tempfile
     >>> from pathlib import Path

@@ -1,7 +1,7 @@
 """The summary cards at the top of the report.
 
 Every report shows the loss, the time per phase and the configuration. Several ranks add the slowest rank, several hosts
-the speedup, a GPU or known FLOPs the utilization, `watch` the current state, and a price the cost.
+the speedup, a GPU or known FLOPs the utilization, `watch` the members while they train, and a price the cost.
 """
 
 from __future__ import annotations
@@ -16,9 +16,11 @@ from pathlib import PurePath
 import numpy as np
 from numpy.typing import NDArray
 
+from trainingkit.core.summary import Speedup
 from trainingkit.core.units import format_bytes, format_count, format_names, format_seconds
 from trainingkit.report import sentences, summary
 from trainingkit.report.figures import phase_color
+from trainingkit.report.host_lanes import hosts_by_attempt
 from trainingkit.report.rundata import MAX_NAMES, RunData
 from trainingkit.report.sentences import plural
 from trainingkit.report.slow_machine import slow_machine, slow_stage
@@ -73,10 +75,11 @@ def _loss_card(run: RunData, table: StepTable) -> Card:
 
 
 def _speedup_card(run: RunData) -> Card | None:
-    """Show the figure that the run has printed last (`cluster.speed`), if it has measured one."""
+    """Show the figure that the run has printed last (`cluster.speed`), or why a run on several hosts has none."""
     speedup = summary.measured_speedup(run)
     if speedup is None:
-        return None
+        reason = _explain_unknown_speedup(run)
+        return Card("Did more hosts help?", "unknown", (reason,)) if reason else None
     gain = f"{speedup.factor:.2f}"
     host = speedup.fastest_host
     verdict = ", so the others slowed it down" if speedup.is_slowdown else ""
@@ -85,6 +88,19 @@ def _speedup_card(run: RunData) -> Card | None:
         "This is estimated from its compute time in this run. It is too high if the hosts share CPU cores or a GPU.",
     )
     return Card("Did more hosts help?", f"{gain}x", text, unit="the speed of the fastest host alone (estimate)")
+
+
+def _explain_unknown_speedup(run: RunData) -> str:
+    groups = [names for names in hosts_by_attempt(run) if len(names) > 1]
+    if not groups:
+        return ""
+    if any(map(Speedup.from_event, run.events)):
+        return "The run has resumed or changed its hosts since it was last measured."
+    if any("mesh" in start.sync for start in run.starts):
+        return "A model-parallel run is not compared with one host."
+    if all(len(set(names)) == 1 for names in groups):
+        return "Hosts on one machine are not compared, because they share its CPUs. Others need about ten steps."
+    return "The measurement needs about ten steps and several seconds with the same hosts."
 
 
 def throughput_unit(run: RunData) -> str:
@@ -158,13 +174,14 @@ def _run_card(run: RunData, table: StepTable) -> Card:
     if given := _given_model_name(run):
         model = model | {"name": given}
     name, count = str(model.get("name") or model.get("kind") or "not recorded"), model.get("parameters")
-    figure = f"{name} · {format_count(count)}" if isinstance(count, (int, float)) else name
+    figure = name
+    if isinstance(count, (int, float)):
+        figure += " · " + format_count(count).replace(" ", "\u00a0")  # A narrow screen must not break "10 k".
     workers = start.world_size if start else len(run.ranks)
     what = sentences.run_sentence(model, start.data if start else {}, workers, table.step_count, run.total_steps)
-    last_step = int(table.step[-1]) if len(table) else 0
     early = next((e.text for e in reversed(run.events) if e.event == "early_stop"), "")
-    end = sentences.ending_sentence(summary.ending(run), run.attempts, last_step, early)
-    return Card("What was run?", figure, (what, end, *sentences.member_sentences(run.member_changes)))
+    text = (what, sentences.attempts_sentence(run.attempts, early), *sentences.member_sentences(run.member_changes))
+    return Card("What was run?", figure, tuple(filter(None, text)))
 
 
 def cost_card(run: RunData, table: StepTable, price_per_hour: float, unit: str) -> Card:
@@ -172,7 +189,7 @@ def cost_card(run: RunData, table: StepTable, price_per_hour: float, unit: str) 
     if run.job is not None:  # Only the script knows its tokens.
         seconds = float(table.elapsed_s[-1]) if len(table) else 0.0
         sentence = f"{plural(table.step_count, 'step')} took {format_seconds(seconds)}, at {price_per_hour:g} per hour."
-        return Card("What did it cost?", _format_money(price_per_hour * seconds / 3600), (sentence,))
+        return Card("What did it cost?", sentences.format_money(price_per_hour * seconds / 3600), (sentence,))
     complete = _recorded_by_all_ranks(run, table)
     question, trained = "What did it cost?", table.total(table.tokens * (table.committed & complete))
     if not trained:
@@ -180,23 +197,21 @@ def cost_card(run: RunData, table: StepTable, price_per_hour: float, unit: str) 
     seconds = float(np.diff(table.elapsed_s, prepend=0.0)[complete].sum())
     cost = price_per_hour * seconds / 3600
     text = (
-        f"{format_seconds(seconds)} at {price_per_hour:g} per hour cost {_format_money(cost)}, "
+        f"{format_seconds(seconds)} at {price_per_hour:g} per hour cost {sentences.format_money(cost)}, "
         f"for {format_count(trained)} {unit} that count in the loss.",
         "Start-up, pauses between restarts and steps lost to a failure are not included.",
     )
-    return Card(question, _format_money(cost / trained * 1e6), text, unit=f"per million {unit}")
+    return Card(question, sentences.format_money(cost / trained * 1e6), text, unit=f"per million {unit}")
 
 
-def state_card(run: RunData, table: StepTable) -> Card:
+def members_card(run: RunData, table: StepTable) -> Card:
     """Return the current hosts and compression level, and which hosts joined or left most recently."""
     question, start = "Who is training?", run.last_start
     if start is None:
-        return Card(question, "starting", ("No worker has reported yet.",))
+        return Card(question, "unknown", ("No worker has reported to this folder.",))
     if run.job is not None:
         facts = [f"{name.capitalize()}: {text}." for name, text in run.job.summary.items()]
-        return Card(
-            question, plural(start.world_size, "worker"), (run.job.message or f"State: {run.job.state}.", *facts)
-        )
+        return Card(question, plural(start.world_size, "worker"), tuple(facts))
     announced = [event.detail.get("members") for event in run.member_changes if event.attempt == start.attempt]
     # The records of hosts with their own disks arrive only later.
     names = announced[-1] if announced and isinstance(announced[-1], list) else []
@@ -236,7 +251,3 @@ def _host_changes(run: RunData) -> list[str]:
             changes += [(after, f"{host} left after step {step}.") for host in sorted(old - new)]
             changes += [(after, f"{host} joined after step {step}.") for host in sorted(new - old)]
     return [text for _, text in sorted(changes, key=lambda change: change[0])]
-
-
-def _format_money(amount: float) -> str:
-    return f"{amount:,.2f}" if amount >= 0.1 else f"{amount:.2g}"

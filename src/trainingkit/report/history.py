@@ -12,7 +12,7 @@ import math
 import os
 import re
 from abc import ABC, abstractmethod
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -29,6 +29,7 @@ from trainingkit.core.records import (
     read_start,
 )
 from trainingkit.core.runfolder import RunFolder, list_ranks
+from trainingkit.upgrade.records import upgrade_event_detail
 
 STEP_BYTES = 400
 """The typical size of a step record."""
@@ -221,6 +222,8 @@ class _Follower(ABC):
         if record is None or not _has_valid_types(record):
             self._position.unreadable += 1
             return None
+        if isinstance(record, EventRecord):
+            return replace(record, detail=upgrade_event_detail(record.event, str(record.text), record.detail))
         return None if isinstance(record, LogRecord) else record
 
 

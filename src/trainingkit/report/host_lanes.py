@@ -25,9 +25,10 @@ class Lane(NamedTuple):
 
 @dataclass(eq=False)
 class _Host:
-    """A host, with the process IDs of its workers in the latest attempt that it was part of."""
+    """A host, with the process IDs and the first rank of its workers in the latest attempt that it was part of."""
 
     name: str
+    rank: int
     pids: frozenset[str] = frozenset()
     spans: list[tuple[int, int]] = field(default_factory=list)
 
@@ -47,12 +48,22 @@ def host_lanes(run: RunData, last_step: int) -> list[Lane]:
     members = {event.attempt: event.detail.get("members") for event in run.member_changes}
     begins = [starts[0].start_step if isinstance(starts[0].start_step, int) else 0 for starts in attempts]
     hosts: list[_Host] = []
+    present: list[_Host] = []
     for starts, begin, end in zip(attempts, begins, _attempt_ends(begins, last_step), strict=True):
-        present = _hosts_of_attempt(starts, members.get(starts[0].attempt))
-        for host in _match_hosts(present, hosts):
+        present = _match_hosts(_hosts_of_attempt(starts, members.get(starts[0].attempt)), hosts)
+        for host in present:
             if begin < end:
                 host.add_span(begin, end)
-    return _named_lanes([host for host in hosts if host.spans])
+    return _named_lanes([host for host in hosts if host.spans], present)
+
+
+def hosts_by_attempt(run: RunData) -> list[list[str]]:
+    """Return the names of each attempt's hosts."""
+    members = {event.attempt: event.detail.get("members") for event in run.member_changes}
+    return [
+        [host.name for host in _hosts_of_attempt(list(starts), members.get(attempt))]
+        for attempt, starts in groupby(run.starts, key=lambda start: start.attempt)
+    ]
 
 
 def group_by_host(starts: Iterable[StartRecord]) -> dict[tuple[str, int], list[StartRecord]]:
@@ -81,10 +92,15 @@ def _hosts_of_attempt(starts: Sequence[StartRecord], members: object) -> list[_H
     """Return the hosts of one attempt. `members` has the host name of each rank, if an event has recorded them."""
     by_rank = {start.rank: start for start in starts}
     groups = group_by_host(by_rank.values())
-    hosts = [_Host(name, frozenset(str(start.pid) for start in group)) for (name, _), group in groups.items()]
+    hosts = [
+        _Host(name, group[0].rank, frozenset(str(start.pid) for start in group)) for (name, _), group in groups.items()
+    ]
     if isinstance(members, list):  # The records of a host with its own disk arrive only with a snapshot.
-        unrecorded = dict.fromkeys(str(name) for rank, name in enumerate(members) if rank not in by_rank)
-        hosts += [_Host(name) for name in unrecorded]
+        first_ranks: dict[str, int] = {}
+        for rank, name in enumerate(members):
+            if rank not in by_rank:
+                first_ranks.setdefault(str(name), rank)
+        hosts += [_Host(name, rank) for name, rank in first_ranks.items()]
     return hosts
 
 
@@ -105,17 +121,23 @@ def _match_hosts(present: Sequence[_Host], known: list[_Host]) -> list[_Host]:
                 free.remove(candidates[0])
     for host, match in matches.items():
         match.pids = host.pids or match.pids
+        match.rank = host.rank
     known += [host for host in present if host not in matches]
     return [matches.get(host, host) for host in present]
 
 
-def _named_lanes(hosts: Sequence[_Host]) -> list[Lane]:
-    """Number the hosts that share a name."""
+def _named_lanes(hosts: Sequence[_Host], present: Sequence[_Host]) -> list[Lane]:
+    """Tell hosts of one name apart by their first rank, as the table of hosts does. Those that left are numbered."""
     totals = Counter(host.name for host in hosts)
-    seen = Counter[str]()
+    departed = Counter[str]()
     lanes = []
     for host in hosts:
-        seen[host.name] += 1
-        name = f"{host.name} #{seen[host.name]}" if totals[host.name] > 1 else host.name
+        if totals[host.name] == 1:
+            name = host.name
+        elif host in present:
+            name = f"{host.name} (rank {host.rank})"
+        else:
+            departed[host.name] += 1
+            name = f"{host.name} (left #{departed[host.name]})"
         lanes.append(Lane(name, host.spans))
     return lanes

@@ -11,7 +11,7 @@ from typing import Any
 
 from trainingkit.core.exchange_plan import Traffic
 from trainingkit.core.records import HOSTS_EVENT, EventRecord, StepRecord
-from trainingkit.core.summary import MissingHost, find_missing
+from trainingkit.core.summary import MissingHost, find_missing, is_resume
 from trainingkit.core.units import format_plural, format_rate
 from trainingkit.report.diagnosis import Diagnosis, RankWork, diagnose
 from trainingkit.report.rundata import RunData
@@ -117,16 +117,22 @@ def own_departure(run: RunData, writer: str) -> EventRecord | None:
 
     Only their own records count, because a spare also receives those of the hosts that continue.
     """
-    # A record that names no writer may be this host's.
-    own_ranks = {(start.attempt, start.rank) for start in run.starts if start.writer in (writer, "")}
-    own_records = [
-        record
-        for rank in run.ranks
-        for record in (*rank.departures, *rank.steps)
-        if (record.attempt, rank.rank) in own_ranks
-    ]
-    latest = max(own_records, key=lambda record: record.time_s, default=None)
-    return latest if isinstance(latest, EventRecord) else None
+    own_ranks = _own_ranks(run, writer)
+    departures = [event for rank in run.ranks for event in rank.departures if (event.attempt, rank.rank) in own_ranks]
+    latest = max(departures, key=lambda event: event.time_s, default=None)
+    return latest if latest is not None and latest.time_s >= last_own_step_s(run, writer) else None
+
+
+def last_own_step_s(run: RunData, writer: str) -> float:
+    """Return the Unix time of the last step of the workers with this `writer_id`, or 0."""
+    own_ranks = _own_ranks(run, writer)
+    times_s = (step.time_s for rank in run.ranks for step in rank.steps if (step.attempt, rank.rank) in own_ranks)
+    return max(times_s, default=0.0)
+
+
+def _own_ranks(run: RunData, writer: str) -> set[tuple[int, int]]:
+    """Return the attempts and ranks of this host's workers. A record that names no writer may be this host's."""
+    return {(start.attempt, start.rank) for start in run.starts if start.writer in (writer, "")}
 
 
 def explain_hosts(hosts: Sequence[HostShare], diagnosis: Diagnosis | None) -> list[str]:
@@ -191,7 +197,7 @@ def _outsiders(run: RunData) -> list[HostShare]:
     outsiders: dict[str, HostShare] = {}
     for event in run.events:
         names = event.detail.get("hosts")
-        if event.event == "resume":
+        if is_resume(event):
             outsiders.clear()
         for name in map(str, names if isinstance(names, list) else ()):
             if event.event == "join":

@@ -11,8 +11,10 @@ from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from typing import cast
 
 from trainingkit.core.runfolder import RunFolder
+from trainingkit.report import steptable
 from trainingkit.report.page import plotly, render
 from trainingkit.report.rundata import RunData, RunReader
+from trainingkit.report.status import RunStatus, build_status
 
 ADDRESS = "127.0.0.1"
 MAX_CPU_SHARE = 0.1
@@ -29,20 +31,41 @@ class LiveReport:
         self._price_per_hour = price_per_hour
         self._lock = threading.Lock()
         self._data: RunData | None = None
+        self._table = steptable.build(())
+        self._status: RunStatus | None = None
         self._html = ""
+        self._render_cpu_s = 0.0
         self._next_read_s = 0.0
 
+    @property
+    def has_folder(self) -> bool:
+        """Whether the run folder is still where it was."""
+        return self._run.root.is_dir()
+
     def html(self) -> str:
-        """Return the report. The text changes only when the run does."""
+        """Return the report. The text changes only when the run's records or its status do."""
         with self._lock:
             if time.monotonic() >= self._next_read_s:
-                start_cpu_s = time.thread_time()
-                data = self._reader.read()
-                if data != self._data:
-                    self._html = render(data, folder=self._run, price_per_hour=self._price_per_hour, live=True)
-                    self._data = data
-                self._next_read_s = time.monotonic() + (time.thread_time() - start_cpu_s) / MAX_CPU_SHARE
+                self._refresh()
             return self._html
+
+    def _refresh(self) -> None:
+        start_cpu_s = time.thread_time()
+        data = self._reader.read()
+        has_new_data = data != self._data
+        if has_new_data:
+            self._table = steptable.build(data.ranks)
+        status = build_status(data, self._table)  # A stall or a kill changes it without any new record.
+        cpu_s = time.thread_time() - start_cpu_s
+        if has_new_data or status != self._status:
+            self._html = render(data, status, price_per_hour=self._price_per_hour, live=True)
+            self._data = data
+            self._status = status
+            # One slow rendering, which may have imported PyTorch, must not leave an outdated state on the page.
+            render_cpu_s = time.thread_time() - start_cpu_s
+            cpu_s = min(render_cpu_s, self._render_cpu_s)
+            self._render_cpu_s = render_cpu_s
+        self._next_read_s = time.monotonic() + cpu_s / MAX_CPU_SHARE
 
 
 class ReportServer(ThreadingHTTPServer):
@@ -60,6 +83,7 @@ class ReportServer(ThreadingHTTPServer):
 
     def __init__(self, report: LiveReport, port: int) -> None:
         self.token = secrets.token_hex(24)
+        self.report = report
         self.routes = {"": ("text/html", report.html), "plotly.js": ("text/javascript", plotly)}
         super().__init__((ADDRESS, port), _Handler)
 
@@ -90,6 +114,9 @@ class _Handler(BaseHTTPRequestHandler):
         route = server.routes.get(path.removeprefix(prefix))
         if route is None:
             self.send_error(HTTPStatus.NOT_FOUND)
+            return
+        if not server.report.has_folder:
+            self.send_error(HTTPStatus.GONE, explain="The run folder was moved or deleted")
             return
         content_type, content = route
         body = content().encode(errors="replace")

@@ -19,35 +19,42 @@ import numpy as np
 from markupsafe import Markup
 
 from trainingkit.config.local_settings import input_paths
-from trainingkit.core import run_index, timeline, toml
+from trainingkit.core import timeline, toml
 from trainingkit.core.errors import ConfigError, RunFolderError, TrainingKitError
 from trainingkit.core.files import check_local_path, short_path, write_atomic
 from trainingkit.core.logging import print_detail
-from trainingkit.core.output_paths import check_output_file
+from trainingkit.core.output_paths import check_page_file
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.launch.hosts.host_record import ScriptRecord
 from trainingkit.report import figures, hosts, sentences, steptable, summary, tables
-from trainingkit.report.cards import cost_card, headline_cards, state_card, throughput_unit
+from trainingkit.report.cards import cost_card, headline_cards, members_card, throughput_unit
 from trainingkit.report.commands import next_commands
 from trainingkit.report.figures import Figure
 from trainingkit.report.rundata import RunData, read_run
-from trainingkit.report.status import build_status
+from trainingkit.report.status import RunStatus, build_status
 from trainingkit.report.steptable import StepTable
 
 
-def write(run: RunFolder, output: Path | None = None, *, price_per_hour: float | None = None) -> Path:
+def write(
+    run: RunFolder, output: Path | None = None, *, price_per_hour: float | None = None, has_ended: bool = False
+) -> Path:
     """Write the report to `output`, by default `report.html` in the run folder, and return its path.
+
+    Args:
+        has_ended: Whether the caller has just ended the training, although its own command is still running.
 
     Raises:
         RunFolderError: If the file cannot be written. An existing report is left unchanged.
-        ConfigError: If `output` is another file of a run, or one of this run's inputs.
+        ConfigError: If `output` would replace anything but an earlier page.
     """
     path = run.report if output is None else Path(output)
     if output is not None:
         check_local_path(output, field="output")
     if path.resolve() != run.report.resolve():
-        check_output_file(path, "output", _list_inputs(run))
-    content = render(read_run(run), folder=run, price_per_hour=price_per_hour)
+        check_page_file(path, "output", list_inputs(run))
+    data = read_run(run)
+    status = build_status(data, steptable.build(data.ranks), has_ended=has_ended)
+    content = render(data, status, price_per_hour=price_per_hour)
     try:
         write_atomic(path, content)
     except OSError as error:
@@ -63,7 +70,7 @@ def write(run: RunFolder, output: Path | None = None, *, price_per_hour: float |
     return path
 
 
-def _list_inputs(run: RunFolder) -> list[Path]:
+def list_inputs(run: RunFolder) -> list[Path]:
     """Return the model and the data of a run's recipe, or its script and the paths that it shares."""
     paths: list[Path] = []
     if script := ScriptRecord.read(run):
@@ -82,21 +89,21 @@ def print_run_and_report(run: RunFolder) -> None:
 
 
 def write_and_print_path(run: RunFolder) -> None:
-    """Write the report and print its path. A write error is only a warning."""
+    """Write the report of a run whose training has just ended, and print its path. A write error is only a warning."""
     try:
-        sys.stdout.write(f"Page: {short_path(write(run))}\n")
+        sys.stdout.write(f"Page: {short_path(write(run, has_ended=True))}\n")
     except (TrainingKitError, OSError) as error:
         sys.stderr.write(f"warning: {error}\n")
     sys.stdout.flush()
 
 
 def render(
-    run: RunData, *, folder: RunFolder | None = None, price_per_hour: float | None = None, live: bool = False
+    run: RunData, status: RunStatus | None = None, *, price_per_hour: float | None = None, live: bool = False
 ) -> str:
     """Return the report as HTML that loads no external resources.
 
     Args:
-        folder: Where `run` was read. Adds the time left, the missing machines and the next commands.
+        status: The run's status, if the caller has already built it.
         price_per_hour: The price of all machines together. Adds the cost per million tokens.
         live: Render for `report.live`, which serves Plotly's script separately and is polled for updates.
     """
@@ -104,12 +111,14 @@ def render(
     comparison = summary.compare(run)
     plots = build_plots(run, table, comparison)
     start = run.last_start
-    end = summary.ending(run)
+    # The table of a large run has only the sampled ranks, which may be on other disks, whose records arrive late.
+    status = status or build_status(run, steptable.build(run.ranks))
     cards = headline_cards(run, table, comparison)
     shares, diagnosis = hosts.describe_hosts(run)
-    outlook, commands = _outlook(folder, run, table, end) if folder else ([], {})
-    if live:
-        cards.append(state_card(run, table))
+    if live and status.state == "training":
+        cards.append(members_card(run, table))
+    # A run that is about to take its first step lacks nothing yet.
+    warnings = [] if status.is_active and not len(table) else collect_warnings(run, table)
     if price_per_hour is not None:
         cards.append(cost_card(run, table, price_per_hour, throughput_unit(run)))
     return render_template(
@@ -117,13 +126,12 @@ def render(
         plots,
         live=live,
         name=run.name,
-        status=end.status,
-        status_words="stopped" if run.job and end.status == "preempted" else sentences.STATUS_WORDS[end.status],
-        failure=end.message if end.status == "failed" else "",
+        state=status.state,
+        failure=status.failure,
         started=sentences.format_timestamp(run.starts[0].time_s) if run.starts else "",
         made=sentences.format_timestamp(time.time()),
-        outlook=outlook,
-        commands=commands,
+        outlook=_outlook(status),
+        commands=next_commands(run.folder, status),
         opening=plots[0],
         cards=cards,
         hosts=tables.Table("Hosts", hosts.COLUMNS, tuple(each.cells() for each in shares)),
@@ -131,7 +139,7 @@ def render(
         answers=run.answers,
         sections=group_plots(plots),
         bytes_sentence=_bytes_sentence(run, table),
-        warnings=collect_warnings(run, table),
+        warnings=warnings,
         trace=_trace_url(run),
         recipe=run.recipe,
         tables=build_tables(run),
@@ -140,24 +148,22 @@ def render(
     )
 
 
-def _outlook(
-    folder: RunFolder, run: RunData, table: StepTable, end: summary.Ending
-) -> tuple[list[str], dict[str, str]]:
-    """Return the sentences of the run's summary that no card has, and the commands that come next."""
-    # The launcher is still alive while it writes the report of a run that has ended.
-    is_active = run_index.is_active(folder) if end.status == "unknown" else end.status == "running"
-    if run.sample is not None:  # The sampled ranks may be on other disks, whose records arrive late.
-        table = steptable.build(run.ranks)
-    status = build_status(folder, run, table, is_active=is_active)
-    lines = [status.describe_progress(), *(host.describe() for host in status.missing)]
-    return [line for line in lines if line], next_commands(folder, status)
+def _outlook(status: RunStatus) -> list[str]:
+    """Return the sentences of the run's status that no card has."""
+    lines = [status.describe_progress()]
+    if status.state in ("stopped", "interrupted") and status.step:
+        lines.append(f"Its last step was {status.step}.")
+    if not status.failure:
+        lines.append(status.message)
+    lines += [host.describe() for host in status.missing]
+    return [line for line in lines if line]
 
 
 def render_template(file: str, plots: list[Figure], /, *, live: bool = False, **values: Any) -> str:
     """Fill a template with `values`, and inline the styles, the scripts and the data of its figures."""
     drawn = [plot for plot in plots if plot.data]
     data = [{"name": plot.name, "height": plot.height, "data": plot.data, "layout": plot.layout} for plot in drawn]
-    return template(file).render(
+    page = template(file).render(
         live=live,
         css=Markup(asset("page.css")),
         script=Markup(asset("page.js") + (asset("live.js") if live else "")),
@@ -165,6 +171,7 @@ def render_template(file: str, plots: list[Figure], /, *, live: bool = False, **
         figures_json=Markup(script_json(data)),
         **values,
     )
+    return page.encode(errors="replace").decode()  # A file name that is not UTF-8 has surrogates.
 
 
 def build_plots(run: RunData, table: StepTable, comparison: summary.Comparison) -> list[Figure]:
@@ -173,18 +180,13 @@ def build_plots(run: RunData, table: StepTable, comparison: summary.Comparison) 
     return [
         figures.loss_against_step(run, table),
         figures.loss_against_time(run, table),
-        *([] if run.job else [figures.tokens_per_second(table, word=throughput_unit(run))]),
-        *([figures.bytes_per_step(table, _ddp_bytes(run))] if _has_traffic(run) else []),
+        *([] if run.job else [figures.tokens_per_second(table, run.member_changes, word=throughput_unit(run))]),
+        *([figures.bytes_per_step(table, _ddp_bytes(run))] if summary.has_traffic(run) else []),
         figures.phases_over_steps(table),
         *([] if run.is_single_process else [figures.phases_per_rank(comparison)]),
         *([figures.step_timeline(run.timelines)] if run.timelines else []),
         *([experts] if experts.data else []),
     ]
-
-
-def _has_traffic(run: RunData) -> bool:
-    """Return whether traffic was measured. `launch` does not count what a script exchanges itself."""
-    return "sent" in run.job.summary if run.job else not run.is_single_process
 
 
 def _ddp_bytes(run: RunData) -> dict[str, float]:
@@ -279,10 +281,11 @@ def _trace_url(run: RunData) -> str:
 def _bytes_sentence(run: RunData, table: StepTable) -> str:
     alone = [start.attempt for start in run.starts if start.world_size == 1]
     weights = table.weight * ~np.isin(table.attempt, alone)  # Plain DDP also sends nothing on a single rank.
-    if not weights.any() or (run.job and not _has_traffic(run)):
+    if not weights.any() or not summary.has_traffic(run):
         return ""
     sync = run.last_start.sync if run.last_start else {}
-    return sentences.bytes_sentence(float(np.average(table.wire_bytes, weights=weights)), sync)
+    total = sentences.total_bytes_sentence(float(summary.sent_bytes(run, table)[-1]), summary.codec_name(run))
+    return f"{total} {sentences.bytes_sentence(float(np.average(table.wire_bytes, weights=weights)), sync)}"
 
 
 def asset(name: str) -> str:

@@ -2,18 +2,20 @@
 
 from __future__ import annotations
 
+import contextlib
+import json
 import math
-import os
-import socket
 from collections.abc import Callable, Iterable, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import Any, TypeVar
 
-import psutil
-
-from trainingkit.core import decisions, outcome, run_index, timeline
+from trainingkit.cluster.channel import parse_body
+from trainingkit.core import decisions, outcome, timeline
 from trainingkit.core.answers import Answers
+from trainingkit.core.command_state import CommandState, WorkerWait
+from trainingkit.core.errors import ClusterError
+from trainingkit.core.job_progress import JobProgress
 from trainingkit.core.outcome import Outcome
 from trainingkit.core.records import (
     LENGTH_EVENT,
@@ -28,9 +30,7 @@ from trainingkit.core.runfolder import RunFolder, list_ranks
 from trainingkit.core.timeline import Timeline
 from trainingkit.core.units import format_names
 from trainingkit.report.history import FOR_REPORT, Limits, MetricsReader, RankRecords, Sample, file_version
-
-if TYPE_CHECKING:
-    from trainingkit.launch.job_status import JobStatus
+from trainingkit.upgrade.jobs import split_job_status
 
 MAX_TIMELINES = 64
 MAX_NAMES = 32
@@ -62,15 +62,15 @@ class RunData:
         starts: One record per attempt and rank, sorted by attempt and then by rank.
         repeated_steps: The number of steps that a later attempt ran again. Their earlier results are not shown.
         timelines: The traces of the latest traced step, sorted by rank.
-        running: Whether one of the run's processes is alive, or None if this machine cannot tell.
         warnings: Messages about missing or unreadable files.
         answers: The answers before and after a fine-tune, if there are any.
-        job: The status of a `launch` job, which has no recipe, no outcomes and only this host's records.
+        command, worker_wait: What the launcher and a worker have last noted, if anything.
+        job: The progress of a `launch` job, which has no recipe, no outcomes and only this host's records.
         sample: Which records of a large run were read, or None if all were. Only the sampled ranks have the starts
             of earlier attempts.
     """
 
-    name: str
+    folder: RunFolder
     recipe: str | None
     starts: tuple[StartRecord, ...]
     ranks: tuple[RankData, ...]
@@ -80,11 +80,17 @@ class RunData:
     outcomes: dict[int, Outcome]
     repeated_steps: int
     timelines: tuple[Timeline, ...]
-    running: bool | None
     warnings: tuple[str, ...]
     answers: Answers | None = None
-    job: JobStatus | None = None
+    command: CommandState | None = None
+    worker_wait: WorkerWait | None = None
+    job: JobProgress | None = None
     sample: Sample | None = None
+
+    @property
+    def name(self) -> str:
+        """The name of the run's folder."""
+        return self.folder.root.name
 
     @property
     def is_single_process(self) -> bool:
@@ -151,13 +157,13 @@ class RunReader:
         outcome_files = [run.outcome(rank) for rank in list_ranks(run.outcomes_folder, ".json")]
         outcomes = self._read_if_changed("outcomes", outcome_files, lambda: outcome.read(run))
         ranks = tuple(_rank_data(rank, rows, repeated_from, outcomes) for rank, rows in by_rank.items())
-        job = _read_job(run)
+        job, command = _read_job_and_command(run)
         recipe = None if job else _read_recipe(run, warnings)
         decision_rows, notes = self._read_if_changed("decisions", [run.decisions], lambda: _read_decisions(run))
         warnings += [*notes, *_missing_rank_warnings(starts, by_rank)]
         timelines = self._read_timelines(warnings)
         return RunData(
-            name=run.root.name,
+            folder=run,
             recipe=recipe,
             starts=tuple(starts),
             ranks=ranks,
@@ -167,7 +173,8 @@ class RunReader:
             outcomes=outcomes,
             repeated_steps=_count_repeated_steps(files, ranks, sample),
             timelines=timelines,
-            running=run_index.is_active(run) if job else _is_running(starts),
+            command=command,
+            worker_wait=_validate(WorkerWait, _read_json(run.worker_wait)),
             job=job,
             answers=_read_answers(run, warnings),
             warnings=tuple(warnings),
@@ -201,12 +208,25 @@ def read_run(run: RunFolder, limits: Limits = FOR_REPORT) -> RunData:
     return RunReader(run, limits).read()
 
 
-def _read_job(run: RunFolder) -> JobStatus | None:
+def _read_job_and_command(run: RunFolder) -> tuple[JobProgress | None, CommandState | None]:
+    command = _read_json(run.command_state)
     if not run.job.is_file():
-        return None
-    from trainingkit.launch.job_status import JobStatus
+        return None, _validate(CommandState, command)
+    progress, stored_command = split_job_status(_read_json(run.job))
+    return _validate(JobProgress, progress) or JobProgress(), _validate(CommandState, stored_command or command)
 
-    return replace(JobStatus.read(run) or JobStatus("starting"), updated_s=None)
+
+def _read_json(path: Path) -> Any:
+    with contextlib.suppress(OSError, ValueError, RecursionError):
+        return json.loads(path.read_bytes())
+    return None
+
+
+def _validate(kind: type[T], table: Any) -> T | None:
+    """Return a table as a record, or None if it is missing or damaged."""
+    with contextlib.suppress(ClusterError):
+        return None if table is None else parse_body(kind, table)
+    return None
 
 
 def _unreadable_warnings(files: dict[int, RankRecords]) -> list[str]:
@@ -311,24 +331,3 @@ def _missing_rank_warnings(starts: Sequence[StartRecord], by_rank: dict[int, lis
     if not missing:
         return []
     return [f"No records of rank {format_names(missing, MAX_NAMES)}: the figures cover only the other ranks."]
-
-
-def _is_running(starts: Sequence[StartRecord]) -> bool | None:
-    """Return whether a process of the latest attempt is alive, or None if this machine cannot tell."""
-    if not starts:
-        return None
-    last = [s for s in starts if s.attempt == starts[-1].attempt]
-    here = [s for s in last if s.host == socket.gethostname()]
-    if any(_is_alive(s) for s in here):
-        return True
-    return False if len(here) == len(last) else None
-
-
-def _is_alive(start: StartRecord) -> bool:
-    """Return whether the recorded process is running, ignoring a newer process that reuses its PID."""
-    if start.pid == os.getpid():
-        return True
-    try:
-        return psutil.Process(start.pid).create_time() <= start.time_s + 1.0
-    except (psutil.Error, TypeError, ValueError, OverflowError):
-        return False

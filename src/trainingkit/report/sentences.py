@@ -9,7 +9,7 @@ from typing import Any
 from trainingkit.core.records import EventRecord
 from trainingkit.core.summary import format_loss
 from trainingkit.core.units import format_bytes, format_count, format_seconds
-from trainingkit.report.summary import Comparison, Ending, LossChange, SnapshotCost, TimeShares
+from trainingkit.report.summary import Comparison, LossChange, SnapshotCost, TimeShares
 
 GLOSSARY: dict[str, str] = {
     "input": "Waiting for the next batch. When this is large, reading or preparing the data is the bottleneck.",
@@ -33,14 +33,6 @@ GLOSSARY: dict[str, str] = {
     "rank": "One worker process. All ranks take each step together, on different samples.",
 }
 
-STATUS_WORDS = {
-    "done": "done",
-    "preempted": "stopped on request, saved",
-    "failed": "failed",
-    "running": "still running",
-    "unknown": "status unknown",
-}
-
 
 def percent(share: float) -> str:
     """Format 0.481 as '48 %'. Values below one percent keep one decimal."""
@@ -55,6 +47,11 @@ def plural(count: int, word: str) -> str:
 def join_words(words: list[str]) -> str:
     """Join words as in 'a, b and c'."""
     return words[0] if len(words) == 1 else f"{', '.join(words[:-1])} and {words[-1]}"
+
+
+def format_money(amount: float) -> str:
+    """Format an amount in any currency. A small one keeps two significant digits."""
+    return f"{amount:,.2f}" if amount >= 0.1 else f"{amount:.2g}"
 
 
 def format_timestamp(time_s: float) -> str:
@@ -198,17 +195,12 @@ def run_sentence(
     return f"{model_name(model)}{on}; {plural(workers, 'worker')}, {plural(steps, 'step')}{of}."
 
 
-def ending_sentence(end: Ending, attempts: int, last_step: int, early: str = "") -> str:
-    """Describe how the run ended."""
-    texts = {
-        "done": f"It finished at step {last_step}.",
-        "preempted": end.message,
-        "failed": end.message.strip().splitlines()[0] if end.message.strip() else "It failed.",
-        "running": f"It is still running; step {last_step} was the latest when this report was generated.",
-        "unknown": f"No rank recorded an outcome: the run is still active, or was killed after step {last_step}.",
-    }
-    attempts_text = f" It took {attempts} attempts." if attempts > 1 else ""
-    return texts[end.status] + (f" It stopped early: {early}" if early else "") + attempts_text
+def attempts_sentence(attempts: int, early: str = "") -> str:
+    """Say why the run stopped early and how often it was started, or return "" if there is nothing to say."""
+    parts = [f"It stopped early: {early}"] if early else []
+    if attempts > 1:
+        parts.append(f"It was started {attempts} times.")
+    return " ".join(parts)
 
 
 def member_sentences(changes: Sequence[EventRecord]) -> list[str]:
@@ -216,6 +208,12 @@ def member_sentences(changes: Sequence[EventRecord]) -> list[str]:
     left, joined = (sum(event.event == kind for event in changes) for kind in ("leave", "join"))
     counts = [f"{verb} {plural(count, 'time')}" for verb, count in (("left", left), ("joined", joined)) if count]
     return [f"Workers {join_words(counts)} without a restart."] if counts else []
+
+
+def total_bytes_sentence(total_bytes: float, codec: str) -> str:
+    """Name the traffic of the whole run, and its codec if that is known."""
+    text = f"All ranks together sent {format_bytes(total_bytes)}."
+    return f"{text} Codec: {codec}." if codec else text
 
 
 def bytes_sentence(mean_bytes: float, sync: Mapping[str, Any]) -> str:

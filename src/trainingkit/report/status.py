@@ -8,20 +8,15 @@ from __future__ import annotations
 
 import contextlib
 import math
-import os
-import re
-import time
 from dataclasses import dataclass, field, replace
 from pathlib import Path
-from typing import Literal
 
 import numpy as np
 
-from trainingkit.core import outcome, run_index
+from trainingkit.core import run_index
 from trainingkit.core.bucket_state import BucketState, run_url
 from trainingkit.core.records import writer_id
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.core.space_wait import describe_space_wait
 from trainingkit.core.summary import MissingHost, Speedup, describe_finish, format_rough_time
 from trainingkit.core.units import format_plural
 from trainingkit.launch.hosts.host_record import HostRecord
@@ -35,21 +30,12 @@ from trainingkit.report.hosts import (
     describe_hosts,
     missing_hosts,
     own_contribution,
-    own_departure,
 )
 from trainingkit.report.rundata import RunData, read_run
 from trainingkit.report.sentences import loss_trend_sentence
+from trainingkit.report.state import RECENT_STEPS, Awaited, Position, State, decide_state, last_line
 from trainingkit.report.steptable import StepTable
 from trainingkit.report.summary import LossChange, loss_change, measured_speedup
-
-State = Literal["starting", "training", "waiting", "finishing", "finished", "stopped", "failed", "interrupted"]
-RECENT_STEPS = 50
-"""The number of steps from which the remaining time is estimated."""
-OVERDUE_S = 15.0
-"""A run is waiting if its next step is this much later than twice the slowest recent step."""
-TAIL_BYTES = 8192
-_NO_MESSAGE = re.compile(r" |train |Page: |Step \d+ of \d+ |Step \d+ loss ")
-"""The start of an indented line, a progress bar or the report's path."""
 
 
 @dataclass(frozen=True)
@@ -77,6 +63,8 @@ class RunStatus:
         url: Where the run is uploaded.
         safe_step: The newest step whose snapshot is complete there.
         uploads: A sentence on that step's age, and on what delays the next upload.
+        waits_for: In the state "waiting": "hosts", "disk space", a spare's "recall", or a stalled run's next "step".
+        failure: In the state "failed", the whole error, with any traceback.
     """
 
     folder: Path | None
@@ -102,6 +90,8 @@ class RunStatus:
     url: str | None = None
     safe_step: int | None = None
     uploads: str = ""
+    waits_for: Awaited | None = None
+    failure: str = ""
 
     @property
     def is_active(self) -> bool:
@@ -137,94 +127,76 @@ class RunStatus:
         return f"It is at step {self.step} of {self.total_steps}, with about {format_rough_time(self.left_s)} left."
 
 
-def read_status(run: RunFolder, *, is_active: bool | None = None) -> RunStatus:
+def read_status(run: RunFolder, *, has_ended: bool = False) -> RunStatus:
     """Read the status of a run folder in which any file may be missing.
 
     Args:
-        is_active: Whether the run continues. By default, it does while its command runs.
+        has_ended: Whether the caller has just ended the training, although its own command is still running.
     """
-    if is_active is None:
-        is_active = run_index.is_active(run) or BucketState.read(run).alive_s is not None
     data = read_run(run, FOR_STATUS)
-    return build_status(run, data, steptable.build(data.ranks), is_active=is_active)
+    return build_status(data, steptable.build(data.ranks), has_ended=has_ended)
 
 
-def build_status(run: RunFolder, data: RunData, table: StepTable, *, is_active: bool) -> RunStatus:
+def build_status(data: RunData, table: StepTable, *, has_ended: bool = False) -> RunStatus:
     """Return the status of a run whose records the caller has already read. `table` must cover all of `data.ranks`."""
-    if data.job is not None:
-        status = _read_job_status(run, table, is_active=is_active)
-    else:
-        status = _read_kit_status(run, data, table, is_active=is_active)
-    start = data.last_start
+    run = data.folder
+    position = Position.of(data, table)
+    finding = decide_state(data, position, has_ended=has_ended)
+    launched_s, pid = run_index.latest_launch(run)
+    hosts, workers = _count_hosts_and_workers(data)
+    shares, diagnosis = describe_hosts(data)
     has_all_steps = len(table) > 0 and table.step[0] == 1
     has_losses = len(data.evals) > 1 or np.isfinite(table.loss).sum() > 1
     has_joined = HostRecord.read(run).has_joined
-    if url := run_url(run):
-        bucket = BucketState.read(run)
-        status = replace(status, url=url, safe_step=bucket.safe_step, uploads=bucket.describe(url))
-    return replace(
-        status,
-        loss=next(filter(math.isfinite, table.loss[::-1][:RECENT_STEPS].tolist()), None),
-        loss_change=loss_change(data, table) if has_losses else None,
-        elapsed_s=float(table.elapsed_s[-1]) if has_all_steps else None,
-        speedup=measured_speedup(data, attempt=start.attempt if start else None),
-        missing=tuple(missing_hosts(data)),
-        contribution=own_contribution(data, writer_id(run.root)) if has_joined else None,
-    )
-
-
-def _read_kit_status(run: RunFolder, data: RunData, table: StepTable, *, is_active: bool) -> RunStatus:
-    launched_s, pid = run_index.latest_launch(run)
-    start = data.last_start
-    step = max([*table.step[-1:].tolist(), start.start_step if start else 0])
-    total = data.total_steps
-    stepped_s, recent = (float(table.time_s[-1]) if len(table) else 0.0), table.step_s[-RECENT_STEPS:]
-    now_s = BucketState.read(run).alive_s or time.time()  # Records from a bucket are up to a minute old.
-    state: State
-    message, left_s = "", None
-    if not is_active:
-        state, message = _final_state(data, step)
-        if state == "finished" and run.unfinished.exists() and run.script.is_file():
-            state = "interrupted"
-            message = outcome.SCRIPT_UNFINISHED
-        if state == "finished":  # A host that has copied the result may lack the last records.
-            step = max(each.step for each in data.outcomes.values())
-        elif (last := last_message(run.output)).startswith("error: "):
-            state, message = "failed", last.removeprefix("error: ")  # Only the launcher knows why a worker has died.
-    elif message := describe_space_wait(run):
-        state = "waiting"
-    elif stepped_s <= launched_s:
-        message = last_message(run.output)
-        state = "waiting" if "waiting" in message.lower() or "This host is a spare" in message else "starting"
-    elif total and step >= total:
-        state = "finishing"
-    elif spare := own_departure(data, writer_id(run.root)):
-        state, message = "waiting", spare.text
-    elif now_s - stepped_s > OVERDUE_S + 2 * recent.max():
-        state, message = "waiting", last_message(run.output)
-    else:
-        state = "training"
-        left_s = _recent_step_s(table) * (total - step) if total else None
-    names = {each.host for each in data.starts if start and each.attempt == start.attempt}
-    shares, diagnosis = describe_hosts(data)
-    if state == "training":
-        message = _describe_arrivals(run, spares=sum(bool(share.reason) for share in shares))
-    return RunStatus(
+    status = RunStatus(
         folder=run.root,
-        state=state,
-        step=step,
-        total_steps=total,
+        state=finding.state,
+        step=position.step,
+        total_steps=position.total_steps,
+        loss=next(filter(math.isfinite, table.loss[::-1][:RECENT_STEPS].tolist()), None),
         validation_loss=data.evals[-1].metrics.get("loss") if data.evals else None,
-        hosts=max(len(names), start.disks) if start else None,
-        workers=start.world_size if start else None,
-        left_s=left_s,
-        message=message,
-        updated_s=max(stepped_s, launched_s) or None,
-        pid=pid if is_active else None,
+        hosts=hosts,
+        workers=workers,
+        message=_shorten(finding.message),
+        updated_s=max(position.stepped_s, launched_s) or None,
         uses=data.uses,
         host_shares=tuple(share for share in shares if share.role != MISSING_ROLE),
         diagnosis=diagnosis,
+        loss_change=loss_change(data, table) if has_losses else None,
+        elapsed_s=float(table.elapsed_s[-1]) if has_all_steps else None,
+        speedup=measured_speedup(data),
+        missing=tuple(missing_hosts(data)),
+        contribution=own_contribution(data, writer_id(run.root)) if has_joined else None,
+        waits_for=finding.waits_for,
+        failure=finding.message if finding.state == "failed" else "",
     )
+    if status.is_active:
+        status = replace(status, pid=pid)
+    if status.state == "training":
+        status = replace(status, message=_describe_arrivals(run, spares=sum(bool(share.reason) for share in shares)))
+        if position.total_steps and len(table):
+            status = replace(status, left_s=_recent_step_s(table) * (position.total_steps - position.step))
+    if status.state == "finished" and data.outcomes:  # A host that has copied the result may lack the last records.
+        status = replace(status, step=max(each.step for each in data.outcomes.values()))
+    if url := run_url(run):
+        bucket = BucketState.read(run)
+        status = replace(status, url=url, safe_step=bucket.safe_step, uploads=bucket.describe(url))
+    return status
+
+
+def _count_hosts_and_workers(data: RunData) -> tuple[int | None, int | None]:
+    if data.job is not None:  # Its folder has only this host's records.
+        return data.job.hosts, data.job.workers
+    start = data.last_start
+    if start is None:
+        return None, None
+    names = {each.host for each in data.starts if each.attempt == start.attempt}
+    return max(len(names), start.disks), start.world_size
+
+
+def _shorten(message: str) -> str:
+    """Join a message's first two lines, which say who has failed and why. Indented details are left out."""
+    return " ".join(line for line in message.splitlines()[:2] if line[:1].strip())
 
 
 def _recent_step_s(table: StepTable) -> float:
@@ -243,37 +215,10 @@ def _describe_arrivals(run: RunFolder, spares: int) -> str:
     return ""
 
 
-def _read_job_status(run: RunFolder, table: StepTable, *, is_active: bool) -> RunStatus:
-    """Read the status of a job of `launch --hosts N`. Its length is known only if a transformers Trainer runs it."""
-    from trainingkit.launch.job_status import JobStatus
-
-    job = JobStatus.read(run) or JobStatus("starting")
-    status = RunStatus(
-        run.root,
-        job.state,
-        job.steps,
-        job.total_steps,
-        hosts=job.hosts,
-        workers=job.workers,
-        message=job.message,
-        updated_s=job.updated_s,
-        uses=job.summary,
-    )
-    if not status.is_active:
-        return status
-    if not is_active:
-        return replace(status, state="interrupted", message="")
-    if job.state != "training" and not job.message:
-        status = replace(status, message=last_message(run.output))
-    if job.state == "training" and job.total_steps and len(table):
-        status = replace(status, left_s=_recent_step_s(table) * max(0, job.total_steps - job.steps))
-    return replace(status, pid=run_index.latest_launch(run)[1])
-
-
 def starting_commands() -> list[RunStatus]:
     """Return the status of each command that has no run folder yet."""
     logs = run_index.list_startup_logs()
-    return [RunStatus(None, "starting", message=last_message(log), pid=pid) for pid, log in sorted(logs.items())]
+    return [RunStatus(None, "starting", message=last_line(log), pid=pid) for pid, log in sorted(logs.items())]
 
 
 def find_runs() -> list[RunFolder]:
@@ -286,30 +231,3 @@ def find_runs() -> list[RunFolder]:
 
     nearby = (RunFolder(recipe.parent.resolve()) for recipe in Path("runs").glob("*/recipe.toml"))
     return sorted({*run_index.list_runs(), *nearby}, key=order, reverse=True)
-
-
-def last_message(log: Path) -> str:
-    """Return the last line of a command's output, without indented details and progress."""
-    with contextlib.suppress(OSError), open(log, "rb") as file:
-        file.seek(max(0, file.seek(0, os.SEEK_END) - TAIL_BYTES))
-        lines = reversed(file.read().decode(errors="replace").splitlines())
-        line = next((each for each in lines if each.strip() and not _NO_MESSAGE.match(each)), "")
-        return "" if line.startswith("step ") or line.endswith(" ran with:") else line
-    return ""
-
-
-def _final_state(data: RunData, step: int) -> tuple[State, str]:
-    """Return how a run has ended, and why if it has failed or continues without this host."""
-    # A worker that has dropped out of an elastic run leaves an outcome of an earlier step.
-    outcomes = {rank: each for rank, each in data.outcomes.items() if each.step >= step}
-    outcomes = outcomes or {
-        rank: each for rank, each in data.outcomes.items() if each.status == "failed" or each.advised
-    }
-    if not outcomes:
-        return "interrupted", ""
-    verdict = outcome.verdict(outcomes, 0, {})
-    if verdict.status not in ("done", "preempted"):
-        return "failed", " ".join(verdict.message.splitlines()[:2])
-    if verdict.status == "done":
-        return "finished", ""
-    return "stopped", verdict.message if verdict.advised else ""

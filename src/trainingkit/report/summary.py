@@ -1,4 +1,4 @@
-"""Compute the report's summary: loss change, time per phase, slowest rank and final status."""
+"""Compute the report's summary: loss change, speedup, traffic, time per phase and slowest rank."""
 
 from __future__ import annotations
 
@@ -9,18 +9,15 @@ from typing import Any
 
 import numpy as np
 
-from trainingkit.core.outcome import verdict
-from trainingkit.core.records import SPEED_EVENT
 from trainingkit.core.summary import Speedup
 from trainingkit.report.rundata import RankData, RunData
-from trainingkit.report.steptable import StepTable, complete_phases, is_between_steps
+from trainingkit.report.steptable import Floats, StepTable, complete_phases, is_between_steps
+from trainingkit.sync.auto.levels import LEVEL_KEY
 
 FLAT_TOLERANCE = 0.01
 """The loss counts as flat if its relative change is below this."""
 BALANCE_TOLERANCE = 0.03
 """Ranks count as balanced if their step times excluding stall differ by at most this fraction."""
-
-NO_OUTCOME_REASON = "it recorded no outcome, so it was killed or its machine went down"
 
 
 @dataclass(frozen=True)
@@ -119,14 +116,6 @@ class Comparison:
     left_out: tuple[int, ...]
 
 
-@dataclass(frozen=True)
-class Ending:
-    """The run's status ("done", "preempted", "failed", "running" or "unknown") and final message."""
-
-    status: str
-    message: str
-
-
 def validation_unit(run: RunData) -> str | None:
     """Return the validation metric to show: bits per byte if any evaluation has it, otherwise the loss."""
     for metric in ("bits_per_byte", "loss"):
@@ -170,11 +159,42 @@ def _loss_change(source: str, unit: str, values: list[float | None], steps: list
     return LossChange(source, unit, values[0], values[-1], best, best_step, evaluations)
 
 
-def measured_speedup(run: RunData, *, attempt: int | None = None) -> Speedup | None:
-    """Return the speedup that the run has measured last, in any attempt or in the given one."""
-    events = (each for each in reversed(run.events) if each.event == SPEED_EVENT and attempt in (None, each.attempt))
-    texts = [run.uses.get("speed", ""), *(str(each.text) for each in events)]
-    return next(filter(None, map(Speedup.find, texts)), None)
+def measured_speedup(run: RunData) -> Speedup | None:
+    """Return the speedup that the run has measured last with its current hosts."""
+    if run.job is not None:
+        return run.job.speedup
+    start = run.last_start
+    events = (event for event in reversed(run.events) if start is None or event.attempt == start.attempt)
+    return next(filter(None, map(Speedup.from_event, events)), None)
+
+
+def has_traffic(run: RunData) -> bool:
+    """Return whether traffic was measured. `launch` does not count what a script exchanges itself."""
+    return "sent" in run.job.summary if run.job else not run.is_single_process
+
+
+def sent_bytes(run: RunData, table: StepTable) -> Floats:
+    """Return what all ranks have sent until each row. A rank without records counts like the others."""
+    world_sizes = {start.attempt: start.world_size for start in run.starts}
+    ranks = np.array([world_sizes.get(attempt, len(run.ranks)) for attempt in table.attempt.tolist()])
+    return np.cumsum(table.wire_bytes * table.weight * ranks)
+
+
+def codec_name(run: RunData) -> str:
+    """Return the codec of the latest attempt, or "" if none is recorded."""
+    if run.job is not None:
+        return run.job.summary.get("codec", "")
+    start = run.last_start
+    if start is None:
+        return ""
+    # The start record names only the first level of "auto".
+    has_switched = any(event.event == "rung" and event.attempt == start.attempt for event in run.events)
+    levels = [row.get("value") for row in run.decisions if row.get("choice") == LEVEL_KEY]
+    level = next((value for value in reversed(levels) if isinstance(value, dict) and "codec" in value), None)
+    if not has_switched or level is None:
+        return str(start.sync.get("name", ""))
+    period = f" every {level['every']} steps" if "every" in level else ""
+    return f"auto, at last {level['codec']}{period}"
 
 
 def time_shares(run: RunData, table: StepTable) -> TimeShares | None:
@@ -234,26 +254,3 @@ def _rank_means(rank: RankData, step_numbers: set[int]) -> RankMeans:
     step_s = sum(s.step_s for s in steps) / len(steps)
     stall_s = phases.get("stall", 0.0)
     return RankMeans(rank.rank, rank.host, step_s, step_s - stall_s, stall_s, phases)
-
-
-def ending(run: RunData) -> Ending:
-    """Determine the status from the outcome files or, without them, from whether the run's processes are alive.
-
-    A rank that lost its peer is never reported as the cause. A peer that left no outcome is named instead.
-    """
-    if run.job is not None:
-        statuses = {"finished": "done", "stopped": "preempted", "failed": "failed"}
-        return Ending(statuses.get(run.job.state, "running" if run.running else "unknown"), run.job.message)
-    start = run.last_start
-    world_size = start.world_size if start else len(run.ranks)
-    missing = [rank for rank in range(world_size) if rank not in run.outcomes]
-    explained = any(o.status == "failed" and not o.secondary for o in run.outcomes.values())
-    if run.outcomes and (explained or not missing):
-        result = verdict(run.outcomes, world_size, {})
-        return Ending(result.status, result.message)
-    if run.running:
-        return Ending("running", "")
-    if run.outcomes or run.running is False:
-        result = verdict(run.outcomes, world_size, dict.fromkeys(missing, NO_OUTCOME_REASON))
-        return Ending(result.status, result.message)
-    return Ending("unknown", "")

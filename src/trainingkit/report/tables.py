@@ -85,12 +85,21 @@ def _describe_machine(starts: list[StartRecord]) -> dict[str, str]:
 
 
 def attempts_table(run: RunData) -> Table:
-    """List each attempt's start time, worker count and starting step."""
+    """List each start of the run, and each change of its workers without a restart."""
     first = {s.attempt: s for s in reversed(run.starts)}
-    starts = [first[attempt] for attempt in sorted(first)]
-    rows = tuple((str(s.attempt), format_timestamp(s.time_s), str(s.world_size), str(s.start_step)) for s in starts)
+    changed = {event.attempt for event in run.member_changes}
+    rows = []
+    number = 0
+    for attempt, start in sorted(first.items()):
+        if attempt in changed:
+            change = "workers changed"
+        else:
+            number += 1
+            change = f"start {number}"
+        rows.append((change, format_timestamp(start.time_s), str(start.world_size), str(start.start_step)))
     note = f"{run.repeated_steps} step(s) were repeated after a resume; the report shows the later results."
-    return Table("Attempts", ("attempt", "started", "workers", "after step"), rows, note if run.repeated_steps else "")
+    columns = ("change", "when", "workers", "after step")
+    return Table("Starts and changes of workers", columns, tuple(rows), note if run.repeated_steps else "")
 
 
 def decisions_table(run: RunData) -> Table:

@@ -26,6 +26,7 @@ from torch import nn
 
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.config.recipe import KitConfig, save_recipe
+from trainingkit.core.command_state import note_worker_wait
 from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError, StepError
 from trainingkit.core.failpoints import failpoint
@@ -623,6 +624,9 @@ class Kit:
         """Show a message from the heartbeat thread at once, because the training thread may be blocked."""
         self._progress.message(text)
         self._events.defer("waiting", text, show=False, detail={"hosts": list(hosts)})
+        # A spare's own reason must stay, however the others fare.
+        if self.session.place.local_rank == 0 and not self._loop.is_spare:
+            note_worker_wait(self.session.joins or self.session.run, text)
 
 
 def _closed_error(method: str) -> StepError:

@@ -2,8 +2,28 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from typing import Any
+
+_STATED_SPEEDUP = re.compile(r"(\d{1,6}\.\d\d) times that of the fastest host \((.{1,255}?)\) alone")
+
+
+def upgrade_event_detail(event: str, text: str, detail: dict[str, Any]) -> dict[str, Any]:
+    """Return an event's detail with the values that used to be only in its text."""
+    if detail:
+        return detail
+    if event == "speed":
+        return read_stated_speedup(text) or detail
+    if event == "resume" and text.startswith("Continuing after step"):
+        return {"continues": True}
+    return detail
+
+
+def read_stated_speedup(text: str) -> dict[str, Any] | None:
+    """Return the table of the `Speedup` that a stored text states, if any."""
+    match = _STATED_SPEEDUP.search(text)
+    return {"factor": float(match[1]), "fastest_host": match[2]} if match else None
 
 
 def upgrade_traffic(stored: Mapping[str, Any]) -> dict[str, Any]:

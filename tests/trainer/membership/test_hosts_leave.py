@@ -21,7 +21,7 @@ from support.elastic_runs import (
 )
 from trainingkit.core.records import StartRecord, StepRecord
 from trainingkit.report.rundata import read_run
-from trainingkit.report.summary import ending
+from trainingkit.report.status import read_status
 from trainingkit.trainer.callbacks.recording import TRACKER_ID_FILE
 
 
@@ -38,7 +38,7 @@ def test_training_continues_like_plain_pytorch_after_the_first_host_is_killed(ho
     assert [(each.event, each.step, each.detail["received_bytes"]) for each in changes(run)] == [("leave", 6, 0)] * 2
     assert "(rank 0) has exited. 2 workers continue after step 6." in hosts.commands[2].stdout()
     report = read_run(hosts.run(2))
-    assert ending(report).status == "done" and not report.repeated_steps and not report.warnings
+    assert read_status(hosts.run(2)).state == "finished" and not report.repeated_steps and not report.warnings
     assert {record.step for rank in report.ranks for record in rank.steps} == set(range(1, 13))
     assert "has exited" in hosts.run(2).report.read_text()
 
@@ -213,12 +213,12 @@ def test_sharded_run_restarts_on_a_valid_mesh_after_losing_a_host(hosts):
     hosts.finish(75, 2)
     last_words = hosts.commands[2].stdout().partition("no place for this host")[2]
     status = run_cli(["status", str(hosts.run(2).root)], cwd=hosts.run(2).root).stdout
-    for text in (last_words, status, ending(read_run(hosts.run(2))).message):
+    for text in (last_words, status, read_status(hosts.run(2)).message):
         assert "continues on the other hosts" in text
         assert "trainingkit resume" not in text
     output = hosts.commands[0].stdout()
     assert "the others restart from the newest snapshot" in output and "2 of 4 workers continue" in output
-    assert ending(read_run(hosts.run(0))).status == "done"
+    assert read_status(hosts.run(0)).state == "finished"
 
 
 @pytest.mark.slow

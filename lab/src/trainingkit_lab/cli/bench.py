@@ -21,6 +21,7 @@ from trainingkit.cli.progress import progress
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.exitcodes import FAILED, INTERRUPTED
 from trainingkit.core.logging import set_verbose
+from trainingkit.core.output_paths import check_page_file
 from trainingkit_lab.bench.benchmark import (
     NO_NEGATIVE,
     Benchmark,
@@ -95,6 +96,7 @@ def _make_option(settings: type[Settings], name: str) -> inspect.Parameter:
 def _run(benchmark: Benchmark[Any, Any], settings: Settings) -> int:
     """Run a benchmark, write the requested files, print the tables and return the exit code."""
     words = without_options(sys.argv[1:], [option_name(name) for name in settings.UNRECORDED])
+    check_page_file(settings.page, "--page")
     set_verbose(True)  # Benchmarks read the details that their training commands print.
     with progress() as show:
         result = benchmark.run(settings, Context(show, shlex.join(["trainingkit", *words])))
@@ -156,6 +158,7 @@ def bench_page(results: list[Path], *, output: Path, title: str = "Benchmark") -
             write_file(output.with_name(name), picture, "--output", subject="report")
         write_file(output, render_markdown(title, loaded), "--output", subject="report")
     elif output.suffix == ".html" and len(loaded) == 1:
+        check_page_file(output, "--output")
         write_bench_page(loaded[0], output)
     else:
         raise ConfigError(

@@ -37,7 +37,7 @@ from trainingkit.cluster.channel import CLOSED, MAX_LINE_BYTES, Channel, Message
 from trainingkit.cluster.interface import host_addresses
 from trainingkit.cluster.network import Address, ThreadedServer, bound_address, connect, listen
 from trainingkit.cluster.tunnel.local import agent_for
-from trainingkit.core import outcome
+from trainingkit.core import command_state, outcome
 from trainingkit.core.errors import ClusterError, ConfigError
 from trainingkit.core.logging import print_detail, print_line
 from trainingkit.core.runfolder import RunFolder
@@ -138,6 +138,7 @@ class Lobby:
             if is_enough:
                 status += f" Training starts without them after {format_seconds(last_call_s)}; they can join later."
             if len(self._ready) < hosts - 1 and (status != shown or time.monotonic() - shown_at > REMINDER_S):
+                command_state.note("waiting", status)
                 self._notify(status)
                 shown = status
                 shown_at = time.monotonic()
@@ -312,6 +313,7 @@ class LobbyClient:
     def wait_for_start(self) -> HostGroup:
         """Report that this host is ready, and wait until all others are."""
         self._channel.send("ready")
+        command_state.note("waiting", "Waiting for the other hosts.")
         console.detach()
         index, names = parse_body(tuple[int, list[str]], self._wait_for("start", "Waiting for the other hosts."))
         return HostGroup(index, [printable(name) for name in names], [self._channel], self._inbox)

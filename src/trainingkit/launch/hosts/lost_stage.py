@@ -14,7 +14,7 @@ from dataclasses import replace
 
 from trainingkit.cluster.channel import printable
 from trainingkit.config.recipe import Recipe
-from trainingkit.core import exitcodes, outcome
+from trainingkit.core import command_state, exitcodes, outcome
 from trainingkit.core.errors import ClusterError, ConfigError, RunFolderError
 from trainingkit.core.files import short_path
 from trainingkit.core.logging import print_line
@@ -61,7 +61,9 @@ class StageWait:
         if _split_snapshot_times(run):
             print_line("No other disk has the lost host's shards, so a replacement needs a copy of its run folder.")
         start = f"the snapshot of step {step}" if step else "the beginning, since nothing was saved yet"
-        print_line(f"Waiting up to {limit} (membership.wait_s). The run then continues from {start}.")
+        notice = f"Waiting up to {limit} (membership.wait_s). The run then continues from {start}."
+        command_state.note("waiting", notice)
+        print_line(notice)
         ended = threading.Event()
         self._run = run
         for number in (signal.SIGTERM, signal.SIGUSR1):

@@ -26,7 +26,7 @@ from trainingkit.cluster.membership.states import Action, BranchComparison, Choi
 from trainingkit.config.compatibility import has_independent_workers
 from trainingkit.config.recipe import Recipe
 from trainingkit.config.sections import MembershipSection
-from trainingkit.core import exitcodes, outcome
+from trainingkit.core import command_state, exitcodes, outcome
 from trainingkit.core.errors import ClusterError, TrainingKitError
 from trainingkit.core.failpoints import failpoint
 from trainingkit.core.files import short_path
@@ -260,6 +260,7 @@ class OpenRun:
                     print_detail(f"Looking for other hosts for {format_seconds(search_s)} before training alone.")
                 else:
                     limit = "" if is_abandoned else f" up to {format_seconds(wait_s - waited_s)}"
+                    command_state.note("waiting", "Waiting for another host to start training.")
                     print_line(f"Waiting{limit} for another host to start training.")
             time.sleep(POLL_S)
         return Choice(Action.STOP)

@@ -33,6 +33,7 @@ from trainingkit.cluster.machine import DEFAULT_THREADS
 from trainingkit.cluster.membership.leave_request import is_leave_requested
 from trainingkit.cluster.network import serve_store
 from trainingkit.cluster.rank import HOST_SLOT, OWN_LAUNCH, HostSlot
+from trainingkit.core import command_state
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.failpoints import failpoint
 from trainingkit.core.logging import print_line
@@ -147,6 +148,7 @@ class WorkerPool:
         self._cleanup = contextlib.ExitStack()
 
     def __enter__(self) -> WorkerPool:
+        command_state.note_workers_start()
         console.detach()
         with contextlib.ExitStack() as stack:
             for context in (self._environment, reap_children(), forked_workers()):

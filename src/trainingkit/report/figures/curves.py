@@ -87,8 +87,8 @@ def _loss_figure(run: RunData, table: StepTable, name: str, title: str, x_title:
     if data:
         data += mark_traces(event_marks(table, run.events), against_time=against_time)
     layout = axes(x_title, unit) | {"yaxis2": _MARK_AXIS}
-    if not against_time:
-        layout["xaxis"] |= style.step_ticks(table.step)
+    if not against_time:  # Evaluations and lanes begin at step 0, even if the step records begin later.
+        layout["xaxis"] |= style.step_ticks(np.append(0, table.step))
     empty = "Every loss was NaN or Inf, so there is no curve to draw." if len(table) else style.NO_DATA
     return Figure(name, title, _loss_caption(table, unit, against_time), data, layout, empty)
 
@@ -264,12 +264,16 @@ def _mark_trace(kind: str, marks: list[Mark], against_time: bool) -> dict[str, A
     }
 
 
-def tokens_per_second(table: StepTable, *, word: str = "tokens") -> Figure:
-    """Plot tokens or samples per second, summed over ranks."""
+def tokens_per_second(table: StepTable, changes: Sequence[EventRecord] = (), *, word: str = "tokens") -> Figure:
+    """Plot tokens or samples per second, summed over ranks, and mark the `changes` in which workers left or joined."""
     caption = f"{word.capitalize()} of all ranks, divided by the slowest rank's step time. Higher is better."
     data, more = _binned_line(table, table.tokens_per_s, color=style.THROUGHPUT_COLOR, unit=f" {word} per second")
     layout = axes("step", f"{word} per second", rangemode="tozero", tickformat=_format(table.tokens_per_s))
-    layout["xaxis"] |= style.step_ticks(table.step)
+    marks = [mark for mark in event_marks(table, changes) if mark.kind in ("join", "leave")]
+    layout["xaxis"] |= style.step_ticks(np.sort(np.append(table.step, [mark.step for mark in marks])))
+    if data and marks:
+        data += mark_traces(marks, against_time=False)
+        layout |= {"yaxis2": _MARK_AXIS, "showlegend": True}
     return Figure("throughput", "Throughput", caption + more, data, layout, height=280)
 
 

@@ -138,9 +138,9 @@ class Dispatcher:
             self._show(text)
         self._for_each_callback(lambda callback: callback.on_event(self._kit, record))
 
-    def notify(self, event: str, text: str) -> None:
+    def notify(self, event: str, text: str, detail: dict[str, Any] | None = None) -> None:
         """Report an event at the current step."""
-        self.event(self._kit.step_number, event, text)
+        self.event(self._kit.step_number, event, text, detail=detail)
 
     def defer(self, event: str, text: str, *, show: bool = True, detail: dict[str, Any] | None = None) -> None:
         """Queue an event until the next `flush`. This is safe on any thread, and before the callbacks have started."""

@@ -117,7 +117,7 @@ class LiveSummary:
     def add_event(self, event: EventRecord) -> None:
         """Take the speed, the shares, the experts' load or a change of members from an event."""
         if event.event == SPEED_EVENT:
-            self._speedup = Speedup.find(event.text) or self._speedup
+            self._speedup = Speedup.from_event(event) or self._speedup
         elif event.event == HOSTS_EVENT:
             self._add_shares(event.detail)
         elif event.event == EXPERTS_EVENT:
@@ -136,7 +136,7 @@ class LiveSummary:
         return f"loss {' -> '.join(map(format_loss, self._losses))}" if self._losses else ""
 
     def lines(self) -> list[str]:
-        """Return the lines below the bar. They are indented, so that `status` does not take them for messages."""
+        """Return the indented lines below the bar."""
         lines = []
         if self._validation_losses:
             lines.append(f"validation loss {' -> '.join(map(format_loss, self._validation_losses))}")

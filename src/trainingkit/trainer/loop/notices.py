@@ -8,7 +8,6 @@ from collections.abc import Sequence
 from trainingkit.core import decisions
 from trainingkit.core.logging import Detail
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.core.summary import RESUMED
 from trainingkit.precision.build import write_formats
 from trainingkit.precision.compute import ComputePrecision
 from trainingkit.precision.policies import FormatChange
@@ -36,7 +35,7 @@ def report_start(state: TrainState, sync: Sync, events: Dispatcher, *, resumed: 
         text = f"Nothing left to do: step {state.step} is done, and run.steps is {total}. Raise it to train further."
         events.notify("resume", text)
     elif resumed:
-        events.notify("resume", f"{RESUMED} {state.step}.")
+        events.notify("resume", f"Continuing after step {state.step}.", {"continues": True})
     watch_compression(sync, events, resumed=resumed)
     if text := unused_codec_notice(sync, state.model):
         events.notify("codec", text)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Iterator
-from dataclasses import dataclass
+from dataclasses import asdict, dataclass
 from functools import partial
 from typing import Any
 
@@ -18,6 +18,7 @@ from trainingkit.config.recipe import Recipe
 from trainingkit.core.exchange_plan import Traffic
 from trainingkit.core.logging import Detail
 from trainingkit.core.records import SPEED_EVENT
+from trainingkit.core.summary import Speedup
 from trainingkit.core.units import format_bytes
 from trainingkit.recovery.pretrained import pretrained_digests
 from trainingkit.sync.auto.forecast import Link
@@ -204,8 +205,8 @@ class Runtime:
         if self.speed is not None:
             self.speed.finish(self.sync.current_level)
         elif clock.fastest_host:
-            text = f"Measured speed: {describe_gain(clock.gain(), clock.fastest_host)}."
-            self._events.notify(SPEED_EVENT, Detail(text))
+            speedup = Speedup(clock.gain(), clock.fastest_host)
+            self._events.notify(SPEED_EVENT, Detail(f"Measured speed: {describe_gain(speedup)}."), asdict(speedup))
 
     def traffic(self) -> Traffic | None:
         """Return what the run now sends between its invited hosts, which is equal on all ranks. Nothing is sent."""

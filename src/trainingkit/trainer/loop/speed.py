@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 import socket
 from collections.abc import Sequence
+from dataclasses import asdict
 
 from trainingkit.cluster.machine import host_key
 from trainingkit.cluster.speed import JobClock, SpeedMeter, SpeedReport, StepTimes, find_speedup
@@ -92,8 +93,7 @@ class SpeedNotices:
             gain = self._clock.gain(left * step_s, speedup, merge_s)
         speeds = self._scaled_to(gain)
         if self._report.take_news(speeds, quality_note(level)):
-            text = self._report.format(speeds, quality_note(level))
-            self._events.notify(SPEED_EVENT, Detail(text, brief=self._report.take_warning(speeds)))
+            self._announce(speeds, level, brief=self._report.take_warning(speeds))
 
     def count_steps(self) -> None:
         """Add the steps since the last call to the job's clock, at the latest measured speed."""
@@ -108,8 +108,12 @@ class SpeedNotices:
     def finish(self, level: Level) -> None:
         """Announce the speed of the finished job."""
         self.count_steps()
-        text = self._report.format(self._scaled_to(self._clock.gain()), quality_note(level))
-        self._events.notify(SPEED_EVENT, Detail(text))
+        self._announce(self._scaled_to(self._clock.gain()), level)
+
+    def _announce(self, solo_speeds: Sequence[float], level: Level, brief: str = "") -> None:
+        text = self._report.format(solo_speeds, quality_note(level))
+        speedup = self._report.speedup(solo_speeds)
+        self._events.notify(SPEED_EVENT, Detail(text, brief), asdict(speedup) if speedup else None)
 
     def _scaled_to(self, gain: float) -> list[float]:
         """Return the hosts' solo speeds relative to a job with this gain."""

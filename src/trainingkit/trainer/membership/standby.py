@@ -16,6 +16,7 @@ from trainingkit.cluster.membership.states import HostStatus, State
 from trainingkit.cluster.tunnel.local import active_agent
 from trainingkit.config.recipe import Recipe
 from trainingkit.config.sections import NO_BALANCE, is_adaptive_split
+from trainingkit.core.command_state import note_worker_wait
 from trainingkit.core.errors import ClusterError
 from trainingkit.sync.auto.auto_policy import AutoPolicy
 from trainingkit.sync.auto.decision import Job, job_overhead_s
@@ -213,12 +214,14 @@ class Standby:
         self._is_new = True
         if self.spare is None:
             return
+        reason = f"This host is a spare, because {printable(self.spare.reason)}. {SEQUEL}"
         if not self.spare.is_announced:
-            membership.notify(f"This host is a spare, because {printable(self.spare.reason)}. {SEQUEL}", ())
+            membership.notify(reason, ())
         membership.stand_by(self.spare)
         self._report_to_launcher(wants_snapshot=True)
         loop.is_spare = True
         run = loop.session.joins or loop.session.run
+        note_worker_wait(run, reason, is_spare=True)
         while not membership.is_recalled():
             if loop.stop.poll() or run.stop.exists():
                 if loop.stop.leaves and membership.elastic is not None:

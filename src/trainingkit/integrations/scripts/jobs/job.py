@@ -26,15 +26,17 @@ from trainingkit.cluster.channel import parse_body, printable
 from trainingkit.cluster.membership.membership import Elastic
 from trainingkit.cluster.speed import SpeedReport
 from trainingkit.config.local_settings import flatten
-from trainingkit.core import toml
+from trainingkit.core import command_state, toml
+from trainingkit.core.command_state import Stage
 from trainingkit.core.errors import ClusterError, ConfigError, RunFolderError, TrainingKitError
 from trainingkit.core.exitcodes import PREEMPTED
 from trainingkit.core.files import cache_folder, short_path
+from trainingkit.core.job_progress import JobProgress
 from trainingkit.core.logging import Detail, print_detail, print_line
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.run_files import delete_written
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.core.summary import MissingHost, Speedup, describe_finish
+from trainingkit.core.summary import MissingHost, describe_finish
 from trainingkit.core.units import format_names, format_plural
 from trainingkit.device import find_cuda
 from trainingkit.integrations.scripts.jobs.job_monitor import POLL_S, REPORT_S, STOPPED, JobMonitor, restart_verdict
@@ -53,7 +55,6 @@ from trainingkit.launch import console
 from trainingkit.launch.hosts.access import Access
 from trainingkit.launch.hosts.host_group import HostGroup, rank_order, require_reachable
 from trainingkit.launch.hosts.host_record import HostRecord, ScriptRecord
-from trainingkit.launch.job_status import JobState, JobStatus
 from trainingkit.launch.json_files import read_report, write_report
 from trainingkit.launch.workers.elastic import ElasticJob
 from trainingkit.launch.workers.ending import REJOINING
@@ -89,7 +90,8 @@ class Job:
         if not os.access(".", os.W_OK) and folder.absolute().parent.parent == Path.cwd() and not folder.parent.exists():
             folder = cache_folder("jobs") / folder.name  # A container may mount the project read-only.
         self.run = RunFolder(folder.absolute())
-        self._status = JobStatus("waiting")
+        self._progress = JobProgress()
+        self._recorded_s = 0.0
         self._has_workers = False
         self._is_delivered = False
         self._cleanup = contextlib.ExitStack()
@@ -98,7 +100,7 @@ class Job:
         self._lock_folder()
         self.run.stop.unlink(missing_ok=True)
         HostRecord.read(self.run).write(self.run)
-        self._record("waiting")
+        write_report(self.run.job, self._progress)
         console.record(self.run)
         if threading.current_thread() is threading.main_thread():
             self._cleanup.enter_context(self._watching_stop_file())
@@ -143,13 +145,12 @@ class Job:
             sys.stderr.write(f"error: {message}\n")
         elif message:
             print_line(message)
-        if verdict.status == "done" and self._status.steps:
-            speedup = Speedup.find(self._status.summary.get("speed", ""))
-            print_line(printable(LAUNCH_LABEL + describe_finish(self._status.steps, None, speedup)))
+        if verdict.status == "done" and self._progress.steps:
+            print_line(printable(LAUNCH_LABEL + describe_finish(self._progress.steps, None, self._progress.speedup)))
         if len(group.names) > 1 and verdict.status in ("done", "preempted"):
             print_line(_describe_outputs(script, group, is_delivered=self._is_delivered))
-        states: dict[str, JobState] = {"done": "finished", "preempted": "stopped", REJOINING: "waiting"}
-        self._record(states.get(verdict.status, "failed"), message.partition("\n")[0])
+        stages: dict[str, Stage] = {"done": "finished", "preempted": "stopped", REJOINING: "waiting"}
+        self._record(stages.get(verdict.status, "failed"), message)
         self._has_workers = verdict.status != REJOINING
         return verdict
 
@@ -169,7 +170,7 @@ class Job:
             group.announce_ranks(host_of_rank)
         if offer.kind == "job" and offer.attempt == 0 and group.index == 0 and len(group.names) > 1:
             _announce_larger_batch(len(host_of_rank) / script.workers)
-        self._status = JobStatus("starting", hosts=len(group.names), workers=len(host_of_rank))
+        self._progress = JobProgress(hosts=len(group.names), workers=len(host_of_rank))
         names = [group.names[host] or "this host" for host in host_of_rank]
         records = "" if offer.kind == "range" else str(self.run.root)  # A kit keeps its own records.
         with tempfile.TemporaryDirectory(prefix="trainingkit-launch-", ignore_cleanup_errors=True) as reports:
@@ -197,11 +198,12 @@ class Job:
 
     def _follow_range(self, settings: WorkerSettings, pool: WorkerPool) -> None:
         """Record the progress of elastic workers, and pass on a request to stop."""
-        if pool.running and time.time() < (self._status.updated_s or 0) + REPORT_S:
+        if pool.running and time.monotonic() < self._recorded_s + REPORT_S:
             return
         steps = (read_report(RankReport, settings.report_file(0)) or RankReport()).steps
-        self._status = JobStatus("training" if steps else "starting", steps=steps)
-        self._record(self._status.state)
+        self._count_steps(steps)
+        self._progress = replace(self._progress, hosts=None, workers=None)  # Only the kits know the members.
+        self._record("training" if steps else "starting")
         if pool.signal is None and self.run.stop.exists():
             signal.raise_signal(signal.SIGUSR1)  # The pool forwards it, and the kits of all hosts save.
 
@@ -248,7 +250,7 @@ class Job:
         return verdict
 
     def _record_progress(self, monitor: JobMonitor, group: HostGroup, speed: SpeedReport) -> bool:
-        """Store the job's status, and return whether the user has yet to be told about its speed."""
+        """Store the job's progress, and return whether the user has yet to be told about its speed."""
         steps = max((each.steps for each in monitor.own.ranks), default=0)
         summary = summarize(group.names, monitor.reports, group.index)
         solo_speeds = [host.solo_speed for host in monitor.reports]
@@ -260,10 +262,17 @@ class Job:
             if "speed" in measured and any(rank.is_last for rank in monitor.own.ranks):
                 measured["speed"] += "; this includes the start"
             summary |= measured
-        known = {host.name: host for host in self._status.missing}
+        known = {host.name: host for host in self._progress.missing}
         missing = [known.get(name, MissingHost(name, steps, is_silent=True)) for name in monitor.absent_hosts]
         total_steps = monitor.own.ranks[0].total_steps if steps else None
-        self._status = replace(self._status, steps=steps, total_steps=total_steps, summary=summary, missing=missing)
+        self._count_steps(steps)
+        self._progress = replace(
+            self._progress,
+            total_steps=total_steps,
+            summary=summary,
+            speedup=speed.speedup(solo_speeds),
+            missing=missing,
+        )
         if monitor.obstacle:
             self._record("waiting", monitor.obstacle)
         else:
@@ -271,14 +280,19 @@ class Job:
         return speed.take_news(solo_speeds, quality)
 
     def _print_summary(self, warning: str = "") -> None:
-        lines = [f"  {name + ':':<9}{text}" for name, text in self._status.summary.items()]
+        lines = [f"  {name + ':':<9}{text}" for name, text in self._progress.summary.items()]
         if lines:
-            heading = f"After {format_plural(self._status.steps, 'step')} on this host:"
+            heading = f"After {format_plural(self._progress.steps, 'step')} on this host:"
             print_detail("\n".join([heading, *lines]), brief=printable(warning))
 
-    def _record(self, state: JobState, message: str = "") -> None:
-        self._status = replace(self._status, state=state, message=message, updated_s=time.time())
-        write_report(self.run.job, self._status)
+    def _count_steps(self, steps: int) -> None:
+        if steps != self._progress.steps:
+            self._progress = replace(self._progress, steps=steps, stepped_s=time.time())
+
+    def _record(self, stage: Stage, message: str = "") -> None:
+        self._recorded_s = time.monotonic()
+        write_report(self.run.job, self._progress)
+        command_state.note(stage, message)
 
     def _lock_folder(self) -> None:
         preferred = self.run.root

@@ -3,7 +3,7 @@
     launcher -> worker     `WorkerSettings`, in an environment variable
     worker -> launcher     a `RankReport`, its `Activity`, and any refusal or traceback, as files
     launcher -> launcher   a `HostReport` every second
-    launcher -> user       a `JobStatus` in job.json, which `status` and `stop` read
+    launcher -> user       a `JobProgress` in job.json, which `status` and the report read
 
 No report passes through the script's process group, so reporting cannot stall training.
 """

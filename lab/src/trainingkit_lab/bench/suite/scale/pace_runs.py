@@ -20,7 +20,7 @@ from trainingkit.codec.precompile import NO_PRECOMPILE_VARIABLE
 from trainingkit.core import toml
 from trainingkit.core.records import EvalRecord, StartRecord
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch.job_status import JobStatus
+from trainingkit.report.status import read_status
 from trainingkit.sync.auto.extra_steps import typical_extra_steps
 from trainingkit.sync.auto.levels import Level
 from trainingkit.sync.every import parse_every
@@ -239,8 +239,8 @@ class PaceRun(ObservedRun):
         """Return the last level, and the number of workers that trained at the end."""
         row = self._row
         if row.entry == LAUNCH:
-            statuses = (JobStatus.read(RunFolder(path)) for path in self.lab.disk(0).work.glob("runs/*"))
-            level = "".join(status.summary.get("codec", "") for status in statuses if status)
+            jobs = (RunFolder(path.parent) for path in self.lab.disk(0).work.glob("runs/*/job.json"))
+            level = "".join(read_status(job).uses.get("codec", "") for job in jobs)
             return level, sum(map(row.workers, range(row.hosts)))
         members = self._of_kind(StartRecord)[-1].world_size
         return str(self.level) if members > 1 else "none", members
