@@ -1,5 +1,6 @@
 """No output option replaces a run's own file or an input, and no new run replaces the user's files."""
 
+import shutil
 from pathlib import Path
 
 import pytest
@@ -68,6 +69,24 @@ def test_plan_refuses_to_replace_a_recipe(run, option, name):
     assert caught.value.field == f"--{option}"
 
 
+PAGE_COMMANDS = {
+    "report": lambda path: report(Path("runs/a"), output=path),
+    "comparison": lambda path: report(Path("runs/a"), shutil.copytree(Path("runs/a"), Path("runs/b")), output=path),
+    "plan": lambda path: plan(model="llama3-8b", cluster="h100:1x8", page=path),
+}
+
+
+@pytest.mark.parametrize("command", PAGE_COMMANDS)
+@pytest.mark.parametrize(
+    ("name", "content"), [("train.py", "print(1)\n"), ("index.html", "<!doctype html>\n<title>My site</title>\n")]
+)
+def test_page_refuses_to_replace_a_file_that_is_not_a_page(run, command, name, content):
+    Path(name).write_text(content)
+    with pytest.raises(ConfigError) as caught:
+        PAGE_COMMANDS[command](Path(name))
+    assert (caught.value.found, Path(name).read_text()) == (name, content)
+
+
 def test_link_and_glob_do_not_hide_what_would_be_replaced(run):
     Path("link").symlink_to(run.root)
     with pytest.raises(ConfigError):
@@ -77,6 +96,7 @@ def test_link_and_glob_do_not_hide_what_would_be_replaced(run):
 
 
 def test_earlier_outputs_are_replaced(run):
+    Path("page.html").touch()  # as by mktemp
     for _ in range(2):
         for name in ("page.html", "runs/a/report.html", "runs/a/page.html"):
             report(run.root, output=Path(name))

@@ -2,20 +2,24 @@
 
 from __future__ import annotations
 
+import contextlib
 import re
+import signal
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import report_runs as runs
 import torch
-from report_watching import watching
+from report_watching import watch_process, watching
 from selenium import webdriver
 from selenium.webdriver.support.ui import WebDriverWait
 
 import trainingkit as tk
 from support.browser import open_browser
-from trainingkit.core.records import Record
+from trainingkit.cli.report import report
+from trainingkit.core.outcome import Outcome
+from trainingkit.core.records import Record, RecordWriter
 from trainingkit.report import write
 
 PLOTS = ["loss-step", "loss-time", "throughput", "bytes", "phases", "ranks"]
@@ -29,6 +33,13 @@ return Object.fromEntries([...document.querySelectorAll('.plot')].map(plot => {
   const sized = [...drawn].filter(path => {const b = path.getBBox(); return b.width + b.height > 0;});
   return [plot.id, [plot.dataset.drawn, sized.length]];
 }));
+"""
+BROKEN_CELLS = r"""
+return [...document.querySelectorAll('td')].filter(cell => /^[\d.]+$/.test(cell.textContent)).filter(cell => {
+  const range = document.createRange();
+  range.selectNodeContents(cell);
+  return range.getClientRects().length > 1;
+}).map(cell => cell.textContent);
 """
 
 
@@ -132,6 +143,60 @@ def test_dark_mode_redraws_readable_plots(browser, page):
 
 
 @pytest.mark.long
+def test_comparison_draws_its_plots_and_keeps_numbers_whole_on_a_phone(browser, tmp_path):
+    folders = [runs.realistic(tmp_path / name, steps=steps).root for name, steps in (("plain", 160), ("int4", 120))]
+    report(*folders, output=tmp_path / "comparison.html")
+    open_page(browser, tmp_path / "comparison.html", 390)
+    shapes = browser.execute_script(SHAPES)
+    assert sorted(shapes) == ["loss-bytes", "loss-seconds", "loss-steps"]
+    assert all(drawn == "true" and paths >= 2 for drawn, paths in shapes.values())
+    assert browser.get_log("browser") == [] and horizontal_overflow(browser) == 0
+    assert browser.execute_script(BROKEN_CELLS) == []
+
+
+@pytest.mark.long
+def test_report_keeps_numbers_whole_on_a_phone(browser, page):
+    open_page(browser, page, 390)
+    browser.execute_script("for (const each of document.querySelectorAll('details')) each.open = true")
+    assert browser.execute_script(BROKEN_CELLS) == []
+
+
+@pytest.mark.long
+def test_live_page_keeps_selection_and_scrolling_and_says_why_it_is_not_updating(browser, tmp_path):
+    def wait_for(condition):
+        WebDriverWait(browser, 90, 0.1).until(lambda _: browser.execute_script(f"return {condition}"))
+
+    run = runs.realistic(tmp_path / "run", steps=40)
+    with contextlib.closing(RecordWriter(run.metrics(0))) as writer, watch_process(run.root) as (server, url):
+        for number in range(60):
+            writer.write(runs.event(40, "note", f"Event {number}."))
+        browser.get(url)
+        browser.execute_script(
+            """
+            window.events = document.querySelector('[aria-label=Events]');
+            events.closest('details').open = true;
+            events.scrollTop = 200;
+            getSelection().selectAllChildren(events.querySelector('tbody td:last-child'));
+            """
+        )
+        selected = browser.execute_script("return getSelection().toString()")
+        writer.write(runs.event(40, "note", "The newest event."))
+        Outcome(0, "failed", 1, 40, "A new section appears.").write(run)
+        wait_for("events.textContent.includes('The newest event.') && document.querySelector('.failure') !== null")
+        assert browser.execute_script("return events.isConnected && events.scrollTop") == 200
+        assert selected and browser.execute_script("return getSelection().toString()") == selected
+
+        server.signal(signal.SIGSTOP)
+        wait_for("document.getElementById('connection').textContent.endsWith('does not respond')")
+        server.signal(signal.SIGCONT)
+        wait_for("document.getElementById('connection').textContent === 'live'")
+        run.root.rename(tmp_path / "moved")
+        wait_for("document.getElementById('connection').textContent.endsWith('moved or deleted')")
+    browser.get("about:blank")
+    browser.get_log("browser")  # drops the failed polls
+
+
+@pytest.mark.long
 @pytest.mark.timeout(300)
 def test_watch_follows_a_real_run_without_reloading(browser, tmp_path):
     def wait_for(condition):
@@ -148,7 +213,7 @@ def test_watch_follows_a_real_run_without_reloading(browser, tmp_path):
                 kit.step(lambda model, batch: model(batch).square().mean(), batch)
                 if step % 2 == 0:
                     wait_for(f"document.getElementById('loss-step')?.data?.[0].x.length === {step}")
-        wait_for("document.querySelector('.status').textContent === 'done'")
+        wait_for("document.querySelector('.status').textContent === 'finished'")
         assert browser.execute_script("return window.sameDocument && document.querySelector('details').open")
         assert browser.execute_script("return document.querySelector('h1').textContent") == name
         assert browser.execute_script("return !window.injected && document.images.length === 0")

@@ -1,4 +1,4 @@
-"""`trainingkit report` writes the HTML report of a run, and `trainingkit watch` serves it while the run trains."""
+"""`trainingkit report` writes the HTML report of one run or compares several, and `watch` serves it during training."""
 
 from __future__ import annotations
 
@@ -9,33 +9,73 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from trainingkit.cli.options import Location, active_runs, choose_run, only_run
+from trainingkit.cli.output import print_table, print_text, write_file
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.files import check_local_path
 from trainingkit.core.logging import print_line
+from trainingkit.core.output_paths import check_page_file
+from trainingkit.core.runfolder import RunFolder
 
 if TYPE_CHECKING:
     from trainingkit.report.live import LiveReport, ReportServer
 
 DEFAULT_PORT = 8642
+COMPARISON_FILE = Path("comparison.html")
 
 
-def report(run: Location = None, *, output: Path | None = None, price_per_hour: float | None = None) -> None:
-    """Write a run's report as a single HTML file that works offline.
+def report(
+    run: Location = None, *others: Location, output: Path | None = None, price_per_hour: float | None = None
+) -> None:
+    """Write a run's report as a single HTML file that works offline, or compare several runs.
 
     The report shows the loss, a breakdown of step time, the slowest rank and the settings. It also works for runs that
     are in progress, have failed or have lost files, and it lists anything that is missing.
 
-    Example: trainingkit report runs/stdlib-20261130-120000
+    A comparison shows the loss against steps, time and bytes, and what each run has needed for the same loss.
 
-    Args:
-        run: The run folder, its name or its URL. Default: the only run below the current folder.
-        output: The file to write. Default: RUN/report.html.
-        price_per_hour: The price of all machines together, in any currency. Adds the cost per million tokens.
+    Examples:
+      trainingkit report runs/stdlib-20261130-120000
+      trainingkit report runs/plain runs/int4
+
+    Parameters
+    ----------
+    run
+        The run folder, its name or its URL. Default: the only run below the current folder.
+    others
+        Further runs, which are compared with the first.
+    output
+        The file to write. It may replace only an earlier page. Default: RUN/report.html, or comparison.html.
+    price_per_hour
+        The price of all machines together, in any currency. Adds the cost.
     """
     from trainingkit.report import write
 
     _check_price(price_per_hour)
-    page = write(choose_run(run, may_be_job=True), output, price_per_hour=price_per_hour)
+    runs = [choose_run(path, may_be_job=True) for path in (run, *others)]
+    if others:
+        page = _compare(runs, output or COMPARISON_FILE, price_per_hour)
+    else:
+        page = write(runs[0], output, price_per_hour=price_per_hour)
     sys.stdout.write(f"The page is {page}\n")
+
+
+def _compare(runs: list[RunFolder], output: Path, price_per_hour: float | None) -> Path:
+    """Write the page of a comparison, print its tables, and return its path."""
+    from trainingkit.report.comparison import RunComparison
+    from trainingkit.report.page import list_inputs
+
+    if repeated := [run for run in runs if runs.count(run) > 1]:
+        advice = "Name each run once. To choose the page's file, use --output."
+        raise ConfigError("A run is named twice.", field="RUN", found=str(repeated[0].root), next_step=advice)
+    check_local_path(output, field="--output")
+    check_page_file(output, "--output", [path for run in runs for path in list_inputs(run)])
+    comparison = RunComparison(runs)
+    write_file(output, comparison.render(price_per_hour), "--output", subject="report")
+    for table in comparison.tables(price_per_hour):
+        print_table(table)
+    for warning in comparison.warnings():
+        print_text(f"Warning: {warning}")
+    return output
 
 
 def _check_price(price_per_hour: float | None) -> None:
