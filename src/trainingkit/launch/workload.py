@@ -52,12 +52,14 @@ class Workload(abc.ABC):
         config: The settings that the launcher knows. A script may add its own.
         command, join_arguments: The first host's command, and what follows the invitation in the command that joins.
         needs_first_worker: Whether this host's outputs are written by its first worker, after training.
+        passes_exit_code: Whether the command ends with its workers' exit code, even if they have left the run.
         interrupt_notice: What to print when Ctrl-C reaches the workers, or "".
     """
 
     command = "train"
     join_arguments = ""
     needs_first_worker = False
+    passes_exit_code = False
     interrupt_notice = INTERRUPT_NOTICE
 
     def __init__(self, config: KitConfig, workers: int) -> None:

@@ -20,11 +20,7 @@ from support.elastic_runs import (
 )
 from support.open_runs import INVITATION, STEPS, TWO_STEPS
 from trainingkit.cluster.membership.states import Action, HostStatus, State, choose_action, resolve_tie
-from trainingkit.cluster.network import Address
-from trainingkit.config.recipe import load_recipe
 from trainingkit.core.records import StartRecord
-from trainingkit.launch.hosts.host_record import HostOptions
-from trainingkit.launch.hosts.open_run import with_majority_rule
 from trainingkit.report.rundata import read_run
 
 RELAY = 9
@@ -259,9 +255,3 @@ def test_tie_between_network_partitions_makes_exactly_one_side_rejoin():
         Action.CONTINUE,
     ]
     assert resolve_tie(make_host_status("a", 16), [make_host_status("b", 3)]).action == Action.CONTINUE
-
-
-def test_an_invitation_waits_for_all_hosts_of_a_fixed_mesh(capsys):
-    recipe = load_recipe("quickstart", ["workers=1", "parallel.replicate=4"])
-    assert with_majority_rule(HostOptions(0, Address("127.0.0.1", 0)), recipe).count == 4
-    assert "With parallel.replicate," in capsys.readouterr().out

@@ -135,7 +135,7 @@ class _HostWithOwnCopy(RetryingHost):
         lobby = stack.enter_context(contextlib.closing(access.connect()))
         offer = parse_body(JobOffer, lobby.receive_offer())
         introduce_host(lobby, offer)
-        if offer.is_open and isinstance(access, InvitedAccess) and isinstance(target, InviteOptions):
+        if offer.rules.is_open and isinstance(access, InvitedAccess) and isinstance(target, InviteOptions):
             return join_open_run(script, joining_folder(offer, target, None), access, offer, stack)
         job = self._job.open(offer, None)
         if offer.script and offer.script.variables:

@@ -1,6 +1,7 @@
 """How the launchers of a run meet, and what they agree on.
 
 roles                     the loop of a first host and of a joining host: meet, train and reconnect
+rules                     how many hosts start, and how many must remain
 lobby, offer, host_group  the connections between launchers, and the run that the first host offers
 access, invitations       reach other hosts by address or with an invitation, and keep that invitation
 group_start, layout       agree with the admitted hosts on the ranks, and on how to split the model

@@ -625,7 +625,7 @@ def introduce_host(lobby: LobbyClient, offer: Offer) -> None:
     """Tell the run that this host is loading, and both sides how its software differs from the run's."""
     differences = warn_of_differences(offer)
     if not offer.refusal:
-        lobby.report_loading(differences, is_training=offer.is_open or bool(offer.members))
+        lobby.report_loading(differences, is_training=offer.is_training)
 
 
 def joining_host(

@@ -54,7 +54,6 @@ def gather_and_train(
     recipe: Recipe,
     run: RunFolder,
     access: Access,
-    hosts: int,
     offer: Offer,
     data: DataInfo,
     changes: Sequence[SettingChange],
@@ -62,11 +61,12 @@ def gather_and_train(
     wait: StageWait,
 ) -> Verdict:
     """Train as the first host. If the other hosts have kept the run alive, join it instead of starting a second one."""
+    rules = offer.rules
     try:
         last_call_s = 0.0 if HostRecord.read(run).is_open else recipe.membership.start_s
         timeout_s = recipe.membership.wait_s if wait.is_active else math.inf
         group = access.wait_for_hosts(
-            hosts, asdict(offer), min_hosts=offer.min_hosts, last_call_s=last_call_s, timeout_s=timeout_s
+            rules.max_hosts, asdict(offer), min_hosts=rules.min_hosts, last_call_s=last_call_s, timeout_s=timeout_s
         )
     except AlreadyTraining as running:
         if not offer.resuming or changes:
@@ -128,25 +128,24 @@ def train_with_group(
             return _leave_run_to(choice.only_host, group)
         if recipe.parallel.spreads:
             offer = replace(offer, recipe=shared_table(recipe))
-    if not offer.min_hosts and not continues_in_process(recipe, host_of_rank):
-        offer = replace(offer, max_hosts=0)  # Invited hosts that share one replica wait for a lost host instead.
+    rules = offer.rules.for_ranks(recipe, host_of_rank)
+    offer = replace(offer, rules=rules)
     check_compatibility(recipe, world_size=len(host_of_rank))
     if owns_folder:
         position = order.index(group.index)
         record = replace(record, workers=tuple(hosts[index].workers for index in order))
-        record = replace(record, needs_all_hosts=not (offer.max_hosts and continues_in_process(recipe, host_of_rank)))
-        replace(record, hosts=offer.max_hosts or len(hosts), min_hosts=offer.min_hosts, position=position).write(run)
+        record = replace(record, needs_all_hosts=not rules.survivors_continue)
+        replace(record, hosts=rules.max_hosts, min_hosts=rules.min_hosts, position=position).write(run)
         with run.written():
             save_recipe(run, recipe)
     report_changes(run, hosts[0].changes, record=order[0] == group.index)  # the other disks get a copy of rank 0's
     announce_folder(run)
     group.announce_ranks(host_of_rank)
-    _announce_start(recipe, group, order, has_host_range=offer.min_hosts > 0)
+    _announce_start(recipe, group, order, has_host_range=rules.is_range)
     restarts = max(host.restarts for host in hosts)
-    must_restart = not continues_in_process(recipe, host_of_rank)
-    if offer.min_hosts and (must_restart or recipe.parallel.auto):  # Each lost host may cost a restart.
-        restarts += offer.max_hosts - offer.min_hosts
-    if offer.min_hosts and must_restart:
+    if recipe.parallel.auto or not rules.survivors_continue:  # Each lost host may cost a restart.
+        restarts += rules.optional_hosts
+    if rules.is_range and not rules.survivors_continue:
         features = {*features_of(recipe, len(host_of_rank)), Feature.HOST_RANGE}
         if continues_in_process(recipe):
             features.add(Feature.HOSTS_SHARE_REPLICA)

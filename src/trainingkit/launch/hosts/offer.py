@@ -13,7 +13,7 @@ from collections.abc import Container, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
 from trainingkit.cluster.channel import printable
 from trainingkit.cluster.network import Address
@@ -43,6 +43,7 @@ from trainingkit.launch.hosts.host_record import ScriptLayout
 from trainingkit.launch.hosts.invitations import InviteOptions
 from trainingkit.launch.hosts.received_paths import may_read, refuse_other_paths
 from trainingkit.launch.hosts.received_urls import foreign_urls, refuse_urls, require_own_data
+from trainingkit.launch.hosts.rules import RunRules
 from trainingkit.launch.hosts.software import digest_source, find_releases
 from trainingkit.launch.phases.tokenizer import unpack_tokenizer
 from trainingkit.launch.sharing.shared_data import (
@@ -80,15 +81,6 @@ _PATH_OPTIONS = {
     "model.path": "--model ",
 }
 
-RunKind = Literal["group", "open", "job", "range"]
-"""How the hosts of a run start, and what happens when one is lost.
-
-    group   `train --hosts`: They meet in a lobby. With `max_hosts`, a majority continues.
-    open    `--invite` alone: The first host starts at once, and any host continues. `launch_id` identifies the run.
-    job     `launch --hosts N`: All ranks start and end together.
-    range   `launch --hosts MIN:MAX`: They meet once, and the script's kit handles those that come and go.
-"""
-
 
 @dataclass(frozen=True)
 class ScriptOffer:
@@ -121,9 +113,8 @@ class Offer:
     Args:
         recipe: The resolved recipe, with the first host's absolute paths.
         run_name: The name of the run folder, without its location.
+        launch_id: Identifies this launch, or in an open run, the run.
         resuming: Whether existing snapshots are continued instead of refused.
-        min_hosts, max_hosts: The range of `--hosts MIN:MAX`, or 0 for a fixed number. `--hosts N --invite` sets only
-            `max_hosts`: the run starts with that many hosts, and continues with any number.
         members: If the run is already training, the addresses of its workers.
         command: The command of the first host. The offer of "launch" has no recipe.
         data: Where an invited host can download the data and the model, if the run shares them.
@@ -142,13 +133,11 @@ class Offer:
     run_name: str
     launch_id: str
     resuming: bool
-    min_hosts: int = 0
-    max_hosts: int = 0
+    rules: RunRules = field(default_factory=RunRules)
     members: list[Address] = field(default_factory=list)
     command: str = "train"
     data: SharedData | None = None
     seen_as: str = ""
-    kind: RunKind = "group"
     fingerprint: dict[str, Any] = field(default_factory=dict)
     status_port: int = 0
     split_snapshots: list[float] = field(default_factory=list)
@@ -161,9 +150,9 @@ class Offer:
     source: str = field(default_factory=digest_source)
 
     @property
-    def is_open(self) -> bool:
-        """Whether the hosts may train apart."""
-        return self.kind == "open"
+    def is_training(self) -> bool:
+        """Whether the run has begun without the host that receives this offer, which then waits in no lobby."""
+        return self.rules.is_open or bool(self.members)
 
 
 def shared_table(recipe: Recipe) -> dict[str, Any]:

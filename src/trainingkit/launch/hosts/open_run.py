@@ -23,8 +23,6 @@ from typing import Any
 
 from trainingkit.cluster.membership.membership import ADDRESSES, ARRIVING, YIELD_SIGNAL, Elastic
 from trainingkit.cluster.membership.states import Action, BranchComparison, Choice, HostStatus, State, choose_action
-from trainingkit.config.compatibility import has_independent_workers
-from trainingkit.config.recipe import Recipe
 from trainingkit.config.sections import MembershipSection
 from trainingkit.core import command_state, exitcodes, outcome
 from trainingkit.core.errors import ClusterError, TrainingKitError
@@ -38,12 +36,13 @@ from trainingkit.launch.checks import announce_folder, has_snapshots
 from trainingkit.launch.hosts.access import InvitedAccess
 from trainingkit.launch.hosts.continuation import begin_command
 from trainingkit.launch.hosts.host_group import HostGroup
-from trainingkit.launch.hosts.host_record import OPEN_RUN_HOSTS, HostOptions, HostRecord
+from trainingkit.launch.hosts.host_record import HostRecord
 from trainingkit.launch.hosts.leaving import describe_requester
 from trainingkit.launch.hosts.lobby import REMINDER_S
 from trainingkit.launch.hosts.offer import Offer
 from trainingkit.launch.hosts.open_peers import Peers, Reply, fetch_result
 from trainingkit.launch.hosts.retry import NO_CONTACT_S, Countdown
+from trainingkit.launch.hosts.rules import OPEN_RULES
 from trainingkit.launch.sharing.run_copies import SpareCopies, remove_interrupted_copies, stored_step
 from trainingkit.launch.workers.elastic import ElasticJob, Interruption, ReadStatuses
 from trainingkit.launch.workers.ending import FINISHED, FINISHED_ELSEWHERE, Attempt, NextAction
@@ -284,7 +283,7 @@ class OpenRun:
         shares_folder = not self._owns_folder
         elastic = Elastic(
             1,
-            offer.max_hosts,
+            offer.rules.max_hosts,
             join=members,
             open_run=offer.launch_id,
             shares_folder=shares_folder,
@@ -489,26 +488,6 @@ def _lacks_result(other: HostStatus, own: HostStatus) -> bool:
     return other.state not in (State.LEFT, State.STOPPED) and other.rollbacks <= own.rollbacks
 
 
-def with_majority_rule(options: HostOptions, recipe: Recipe) -> HostOptions:
-    """Convert an open run's options to `--hosts` if its hosts cannot train independently, and tell the user."""
-    if has_independent_workers(recipe):
-        print_line(
-            "Note: With data.per_host, hosts must not train apart, so the majority rule applies: only a majority that "
-            "reaches the inviting host or the relay continues."
-        )
-        return replace(options, count=OPEN_RUN_HOSTS, min_hosts=1)
-    parallel = recipe.parallel
-    replica_size = parallel.replica_ranks
-    count = max(2, math.ceil((parallel.replicate or 1) * replica_size / recipe.workers))
-    layout = "parallel.replicate" if parallel.replicate and replica_size == 1 else "model parallelism"
-    cause = layout if recipe.membership.on_failure == "continue" else "membership.on_failure = 'restart'"
-    print_line(
-        f"Note: With {cause}, hosts cannot train apart. This run waits for {count} hosts, and "
-        f"follows the rules of --hosts {count}. For another number, pass --hosts N."
-    )
-    return replace(options, count=count)
-
-
 def open_offer(run: RunFolder, *, resuming: bool) -> Offer:
     """Describe the open run in this folder. It keeps its ID and its name, by which the other hosts recognize it."""
     record = HostRecord.read(run) if resuming else HostRecord()
@@ -519,9 +498,7 @@ def open_offer(run: RunFolder, *, resuming: bool) -> Offer:
         run_id = record.launch_id
     else:
         run_id = uuid.uuid4().hex
-    return Offer(
-        {}, record.run_name or run.root.name, run_id, kind="open", resuming=True, min_hosts=1, max_hosts=OPEN_RUN_HOSTS
-    )
+    return Offer({}, record.run_name or run.root.name, run_id, resuming=True, rules=OPEN_RULES)
 
 
 def check_open_run(run: RunFolder, offer: Offer, fingerprint: dict[str, Any]) -> None:
@@ -546,7 +523,7 @@ def train_open(
 ) -> Verdict:
     """Take part in an open run, and keep answering its other hosts until `stack` closes."""
     if owns_folder:
-        replace(HostRecord.read(run), hosts=offer.max_hosts, min_hosts=offer.min_hosts).write(run)
+        replace(HostRecord.read(run), hosts=offer.rules.max_hosts, min_hosts=offer.rules.min_hosts).write(run)
         with run.written():
             workload.save(run)
     announce_folder(run)

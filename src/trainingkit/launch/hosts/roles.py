@@ -5,8 +5,7 @@ result, and meet again if that can help.
 
 Each host checks its inputs and locks its run folder. Once the `lobby` has admitted it, it continues in `group_start`.
 
-With an invitation, `--hosts N` starts with N hosts and continues with any number, because machines on the internet come
-and go. If a run cannot be elastic and loses its hub, its launchers wait for the hub and meet again.
+If a run cannot be elastic and loses its hub, its launchers wait for the hub and meet again.
 Elastic hosts also meet again if they have no majority and a host returns, or if the run has restarted without them.
 
 An open run waits in no lobby. Its first host closes the lobby, and a joiner's `LobbyClient` fetches the offer from
@@ -31,7 +30,7 @@ from trainingkit.cluster.channel import parse_body, printable
 from trainingkit.cluster.network import Address
 from trainingkit.config.changed_settings import SettingChange
 from trainingkit.config.chosen_layout import chosen_settings, with_chosen_layout
-from trainingkit.config.compatibility import check_compatibility, continues_in_process, has_independent_workers
+from trainingkit.config.compatibility import check_compatibility
 from trainingkit.config.recipe import KitConfig, Recipe, load_run_recipe
 from trainingkit.core import exitcodes, outcome
 from trainingkit.core.errors import ClusterError, ConfigError, RunFolderError, TrainingKitError
@@ -50,7 +49,6 @@ from trainingkit.launch.hosts.continuation import joined_run, joining_folder
 from trainingkit.launch.hosts.group_start import gather_and_train, join_late, train_with_group
 from trainingkit.launch.hosts.host_record import (
     GPU_VARIABLES,
-    OPEN_RUN_HOSTS,
     HostOptions,
     HostPart,
     HostRecord,
@@ -77,11 +75,12 @@ from trainingkit.launch.hosts.offer import (
     shared_table,
     summarize_recipe,
 )
-from trainingkit.launch.hosts.open_run import SEARCH_S, check_open_run, open_offer, train_open, with_majority_rule
+from trainingkit.launch.hosts.open_run import SEARCH_S, check_open_run, open_offer, train_open
 from trainingkit.launch.hosts.own_relay import join_through_own_relay
 from trainingkit.launch.hosts.received_paths import input_digests
 from trainingkit.launch.hosts.reconnect import with_earlier_invitation
 from trainingkit.launch.hosts.retry import NO_CONTACT_S, Countdown, JoinRetry, is_network_failure
+from trainingkit.launch.hosts.rules import RunRules, resolve_rules
 from trainingkit.launch.phases.tokenizer import pack_tokenizer
 from trainingkit.launch.sharing.shared_data import Download
 from trainingkit.launch.workers.ending import REJOINING
@@ -230,18 +229,12 @@ def coordinate_run(
             field="--share-data",
             next_step="Remove one of them.",
         )
-    is_open = options.is_open  # It is read first, because `with_majority_rule` changes the number of hosts.
-    if is_open:
-        if has_independent_workers(recipe) and not recipe.data_section().per_host:
-            check_compatibility(recipe, world_size=recipe.workers)
-            workload = RecipeWorkload(recipe, chooses_length=True)
-            return run_host(OpenHost(workload, run, options, resuming, changes), conclude)
-        options = with_majority_rule(options, recipe)
-    # The planner may choose one replica that spans all invited hosts, which must then wait for a lost one.
-    may_continue = continues_in_process(recipe) and not recipe.parallel.auto
-    hosts_may_change = options.min_hosts or (invite is not None and may_continue)
-    max_hosts = options.count if hosts_may_change else 0
-    return run_host(_FirstHost(recipe, run, options, resuming, changes, max_hosts, is_open), conclude)
+    rules = resolve_rules(options, recipe)
+    if rules.is_open:
+        check_compatibility(recipe, world_size=recipe.workers)
+        workload = RecipeWorkload(recipe, chooses_length=True)
+        return run_host(OpenHost(workload, run, options, resuming, changes), conclude)
+    return run_host(_FirstHost(recipe, run, options, rules, resuming, changes), conclude)
 
 
 def join_run(target: Address | InviteOptions, request: JoinRequest, scripts: ScriptSupport, conclude: Conclude) -> int:
@@ -258,15 +251,14 @@ def join_run(target: Address | InviteOptions, request: JoinRequest, scripts: Scr
 
 @dataclass
 class _FirstHost(HostRole):
-    """Waits in a lobby for the hosts of `--hosts`. `is_open` marks an open run that needs the majority rule."""
+    """Waits in a lobby for the other hosts."""
 
     recipe: Recipe
     run: RunFolder
     options: HostOptions
+    rules: RunRules
     resuming: bool
     changes: Sequence[SettingChange]
-    max_hosts: int
-    is_open: bool
     timeout_s: float = math.inf
 
     def compiling_kernels(self) -> contextlib.AbstractContextManager[None]:
@@ -275,29 +267,28 @@ class _FirstHost(HostRole):
     def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
         recipe = self.recipe
         run = self.run
+        rules = self.rules
         resuming = self.resuming
         options, earlier = with_earlier_invitation(self.options, run, resuming=resuming)
         access = stack.enter_context(first_host(options, earlier=earlier, timeout_s=self.timeout_s))
         announce_checks()
-        may_split = options.count > 1 and not options.min_hosts
+        may_split = not rules.is_range
         with recording_reads() as read_files, open_data_once():
             if not has_snapshots(run):
-                recipe = with_fitting_length(recipe, hosts=max(2, options.count))
+                recipe = with_fitting_length(recipe, hosts=max(2, rules.max_hosts))
             recipe, info, is_postponed = check_or_postpone(recipe, run, resuming=resuming, may_split=may_split)
         self.recipe = recipe
         show_warnings(info)
-        offer = Offer(
-            shared_table(recipe), run.root.name, uuid.uuid4().hex, resuming, options.min_hosts, self.max_hosts
-        )
+        offer = Offer(shared_table(recipe), run.root.name, uuid.uuid4().hex, resuming, rules)
         shared = serve_inputs(inputs_to_share(recipe, options.invite), access.lobby.address.host, stack, read_files)
         offer = replace(offer, data=shared, tokenizer=pack_tokenizer(recipe))
         if access.invited:
             offer = replace(offer, digests=input_digests(offer.recipe))
         if resuming and access.invited and recipe.parallel.spreads:
-            offer = with_requirements(offer, run, options.count, is_waiting=wait.is_active)
+            offer = with_requirements(offer, run, rules.max_hosts, is_waiting=wait.is_active)
             offer = replace(offer, fingerprint=host_fingerprint(recipe, info))
-        stack.enter_context(_lock_folder(run, offer, access, "first", is_open=self.is_open, wait=wait))
-        verdict = gather_and_train(recipe, run, access, options.count, offer, info, self.changes, is_postponed, wait)
+        stack.enter_context(_lock_folder(run, offer, access, "first", is_open=options.is_open, wait=wait))
+        verdict = gather_and_train(recipe, run, access, offer, info, self.changes, is_postponed, wait)
         return Meeting(run, access, recipe, verdict)
 
     def prepare_return(self, meeting: Meeting) -> HostRole:
@@ -352,7 +343,7 @@ class OpenHost(HostRole):
         offer = replace(open_offer(run, resuming=resuming), fingerprint=fingerprint, data=shared)
         owns_folder = stack.enter_context(_lock_folder(run, offer, access, "first"))
         report_changes(run, self.changes, record=owns_folder)
-        access.show_invitation(OPEN_RUN_HOSTS)
+        access.show_invitation(offer.rules.max_hosts)
         search_s = SEARCH_S if earlier else 0.0
         verdict = train_open(workload, run, access, offer, stack, owns_folder=owns_folder, search_s=search_s)
         return Meeting(run, access, workload.config, verdict)
@@ -402,7 +393,7 @@ class _JoiningHost(RetryingHost):
         offer = access.with_reachable_data(parse_body(Offer, table))
         print_detail(f"Connected to {lobby.peer}.")
         introduce_host(lobby, offer)
-        if offer.kind == "job":
+        if offer.script is not None and not offer.rules.is_open:
             return self._require_scripts().join_job(table, access, lobby, lambda: self._choose_job_folder(offer))
         with reporting_failure(lobby):
             if offer.run_name not in self._folders:
@@ -417,7 +408,7 @@ class _JoiningHost(RetryingHost):
             recipe = self._local_recipe(offer, run)
         summary = f"Recipe from {lobby.peer}, with this host's paths:\n{summarize_recipe(recipe, run)}"
         print_detail(printable(summary), brief=printable(name_recipe(recipe, lobby.host_name)))
-        if offer.is_open and isinstance(access, InvitedAccess):
+        if offer.rules.is_open and isinstance(access, InvitedAccess):
             return join_open_run(RecipeWorkload(recipe), run, access, offer, stack, no_contact_s)
         return Meeting(run, access, recipe, _prepare_and_train(recipe, run, access, lobby, offer, stack, wait))
 
@@ -556,17 +547,17 @@ def _prepare_and_train(
     with reporting_failure(lobby):
         check_worker_count(offer, recipe)
         announce_checks()
-        may_split = not (offer.min_hosts or offer.members)
+        may_split = not (offer.rules.is_range or offer.is_training)
         recipe, info, is_postponed = check_or_postpone(recipe, run, resuming=offer.resuming, may_split=may_split)
         if offer.fingerprint:
             compare_fingerprints([lobby.peer, "the joining host"], [offer.fingerprint, host_fingerprint(recipe, info)])
         owns_folder = stack.enter_context(_lock_folder(run, offer, access, "joined", wait=wait))
     show_warnings(info)
-    if access.invited and offer.data and offer.max_hosts:  # the sharing host may leave
+    if access.invited and offer.data and offer.rules.hosts_may_leave:  # the sharing host may leave
         inputs = downloaded_inputs(recipe)
         if inputs.keys() >= set(offer.data.keys):
             offer = replace(offer, data=serve_inputs(inputs, lobby.local_ip, stack))
-    if offer.members:
+    if offer.is_training:
         with interruptible(run, "join again"):
             return join_late(access, lobby.local_ip, recipe, run, offer, owns_folder=owns_folder)
     group = lobby.wait_for_start()
@@ -634,7 +625,7 @@ def _lock_folder(
     run.create()
     with contextlib.ExitStack() as stack:
         owns_folder = False
-        wait_s = 0.0 if HostRecord.read(run).launch_id == launch_id and not offer.is_open else RELEASE_WAIT_S
+        wait_s = 0.0 if HostRecord.read(run).launch_id == launch_id and not offer.rules.is_open else RELEASE_WAIT_S
         if wait is not None:
             wait.release_folder()
         try:
@@ -651,9 +642,9 @@ def _lock_folder(
             if earlier.part == "first" or earlier.origin:  # The machine that has started a run may join it later.
                 part = "first"
             record = access.remember(earlier, saved_path(run.root.resolve()))
-            can_continue = offer.is_open or bool(offer.members)  # For any other run, `train_with_group` decides.
+            can_continue = offer.is_training  # For any other run, `train_with_group` decides.
             record = replace(record, part=part, needs_all_hosts=record.needs_all_hosts and not can_continue)
-            record = replace(record, is_open=is_open or offer.is_open)
+            record = replace(record, is_open=is_open or offer.rules.is_open)
             if part == "joined":
                 chosen = {name: os.environ[name] for name in GPU_VARIABLES if name in os.environ}
                 record = replace(record, gpu_variables=chosen)

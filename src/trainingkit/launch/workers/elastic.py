@@ -395,7 +395,9 @@ def accepting_joins(
         announced.clear()
         hosts = list(dict.fromkeys(member.host_id for member in job.members))
         if owned_folder is not None and job.host_id in hosts:
-            record = replace(HostRecord.read(owned_folder), min_hosts=offer.min_hosts, hosts=offer.max_hosts)
+            record = replace(
+                HostRecord.read(owned_folder), min_hosts=offer.rules.min_hosts, hosts=offer.rules.max_hosts
+            )
             with contextlib.suppress(RunFolderError):  # a full disk must not stop training
                 replace(record, position=hosts.index(job.host_id)).write(owned_folder)
 

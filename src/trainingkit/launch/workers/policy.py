@@ -111,7 +111,7 @@ class GroupPolicy:
         recipe = with_chosen_layout(self._recipe, self._run)
         if self._offer is not None and attempt.lost_hosts:
             remaining = partial(
-                restart_hosts, host_of_rank=host_of_rank, lost=attempt.lost_hosts, fewest=self._offer.min_hosts
+                restart_hosts, host_of_rank=host_of_rank, lost=attempt.lost_hosts, fewest=self._offer.rules.min_hosts
             )
             # If the remaining hosts cannot form the layout that "auto" has chosen, their workers choose again.
             return remaining(recipe) or remaining(self._recipe)
@@ -129,5 +129,7 @@ class GroupPolicy:
             min_workers = recipe.run.min_workers or workers
             is_elastic = min_workers < workers and continues_in_process(recipe)
             return Elastic(max_hosts=1, min_workers=min_workers) if is_elastic else None
-        is_elastic = offer.members or (offer.max_hosts and continues_in_process(recipe, self._host_of_rank))
-        return Elastic(offer.min_hosts or 1, offer.max_hosts, join=tuple(offer.members)) if is_elastic else None
+        rules = offer.rules
+        if not rules.survivors_continue:
+            return None
+        return Elastic(rules.min_hosts or 1, rules.max_hosts, join=tuple(offer.members))

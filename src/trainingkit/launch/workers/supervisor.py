@@ -132,7 +132,7 @@ class Supervisor:
         self._offer = offer
         self._owns_folder = owns_folder
         self._access = access
-        self._is_open = offer is not None and offer.is_open
+        self._is_open = offer is not None and offer.rules.is_open
         self._listened_at = 0.0
         self._store: object = None  # referenced here, because other hosts' workers may outlive this host's pool
 
@@ -206,7 +206,7 @@ class Supervisor:
             return False
         offer = self._offer
         parallel = self._config.parallel
-        if offer is None or not isinstance(self._access, InvitedAccess) or offer.min_hosts not in (0, offer.max_hosts):
+        if offer is None or not isinstance(self._access, InvitedAccess) or offer.rules.optional_hosts:
             return False
         return parallel.spreads or (parallel.auto and is_model_parallel(self._run))  # the workers store their choice
 
@@ -283,7 +283,7 @@ class Supervisor:
         )
         role = Role(
             self._is_open,
-            passes_exit_code=self._offer is not None and self._offer.kind == "range",
+            passes_exit_code=self._workload.passes_exit_code,
             is_hub=access.is_hub,
             runs_script=not isinstance(self._config, Recipe),
             rejoin_command=access.rejoin_command(job.other_ip) or "",

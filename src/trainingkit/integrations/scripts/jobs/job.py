@@ -168,19 +168,20 @@ class Job:
             print_line("The job is already training. This host starts alone, catches up, and is then admitted.")
         else:
             group.announce_ranks(host_of_rank)
-        if offer.kind == "job" and offer.attempt == 0 and group.index == 0 and len(group.names) > 1:
+        is_elastic = offer.rules.survivors_continue
+        if not is_elastic and offer.attempt == 0 and group.index == 0 and len(group.names) > 1:
             _announce_larger_batch(len(host_of_rank) / script.workers)
         self._progress = JobProgress(hosts=len(group.names), workers=len(host_of_rank))
         names = [group.names[host] or "this host" for host in host_of_rank]
-        records = "" if offer.kind == "range" else str(self.run.root)  # A kit keeps its own records.
+        records = "" if is_elastic else str(self.run.root)  # A kit keeps its own records.
         with tempfile.TemporaryDirectory(prefix="trainingkit-launch-", ignore_cleanup_errors=True) as reports:
             settings = WorkerSettings(offer.job, reports, names, has_gpu=find_cuda().count > 0, run_folder=records)
             workload = _JobWorkload(script.record, settings, offer, position, len(group.names))
             supervisor = Supervisor(workload, self.run, group, offer, owns_folder=False, access=access)
-            if offer.kind == "job":
+            if not is_elastic:
                 monitor = partial(self._monitor, settings, group, offer, exchange)
                 return supervisor.launch(Launch(host_of_rank, monitor=monitor)).verdict
-            limits = Elastic(offer.min_hosts, offer.max_hosts, join=tuple(offer.members))
+            limits = Elastic(offer.rules.min_hosts, offer.rules.max_hosts, join=tuple(offer.members))
             elastic = ElasticJob(limits, 0, access, on_poll=partial(self._follow_range, settings))
             verdict = supervisor.launch(Launch(host_of_rank, elastic)).verdict
             return self._explain_range(verdict, elastic, settings)
@@ -390,6 +391,7 @@ class _JobWorkload(ScriptWorkload):
     """A script in one start of a job. `position` is this host's place among the `hosts`, in the order of ranks."""
 
     interrupt_notice = ""
+    passes_exit_code = True
 
     def __init__(
         self, record: ScriptRecord, settings: WorkerSettings, offer: JobOffer, position: int, hosts: int

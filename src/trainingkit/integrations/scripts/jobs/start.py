@@ -52,6 +52,7 @@ from trainingkit.launch.hosts.reconnect import (
     renew_secret,
 )
 from trainingkit.launch.hosts.roles import HostRole, Meeting, run_host
+from trainingkit.launch.hosts.rules import RunRules, resolve_job_rules
 from trainingkit.launch.sharing.versions import Manifest
 from trainingkit.launch.workers.ending import REJOINING
 from trainingkit.launch.workers.program import MODULE_OPTION
@@ -80,7 +81,8 @@ def start_job(
     script = ScriptWorkload(record)
     if not options.restarts:
         require_shared_paths(record)
-    offer = JobOffer({}, _name_job(script), uuid.uuid4().hex, kind="job", resuming=True, command=LAUNCH, job=options)
+    rules = resolve_job_rules(hosts) if hosts else RunRules()
+    offer = JobOffer({}, _name_job(script), uuid.uuid4().hex, resuming=True, rules=rules, command=LAUNCH, job=options)
     if new_invitation and hosts is not None and hosts.invite is not None:
         hosts = replace(hosts, invite=_renew_invitation(script, offer.run_name, hosts.invite))
     with Job(RUNS / offer.run_name) as job:
@@ -92,10 +94,8 @@ def start_job(
                 if verdict.status != REJOINING:
                     return verdict.exit_code
                 offer = replace(offer, attempt=offer.attempt + 1)
-        if hosts.min_hosts:
-            offer = replace(offer, kind="range", min_hosts=hosts.min_hosts, max_hosts=hosts.count)
         with _inviting(script, job.run, hosts, is_renewed=new_invitation) as access:
-            host = _FirstJobHost(job, script, hosts, access, offer, OldCheckpoints.begin(job.run), start_s)
+            host = _FirstJobHost(job, script, access, offer, OldCheckpoints.begin(job.run), start_s)
             code = run_host(host, conclude)
     if code == DONE:
         _forget_invitation(script)
@@ -121,7 +121,6 @@ class _FirstJobHost(HostRole):
 
     job: Job
     script: ScriptWorkload
-    options: HostOptions
     access: Access
     offer: JobOffer
     old_checkpoints: OldCheckpoints
@@ -132,14 +131,15 @@ class _FirstJobHost(HostRole):
         return compiling_ahead(parse_setting(self.offer.job.codec))
 
     def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
-        files = self._list_files() if self.access.invited and self.offer.kind == "job" else None
+        rules = self.offer.rules
+        files = self._list_files() if self.access.invited and not rules.survivors_continue else None
         offer, exchange = self._offer_files(files, stack) if files else (self.offer, None)
         timeout_s = self.script.config.membership.wait_s if offer.attempt else math.inf
         try:
             group = self.access.wait_for_hosts(
-                self.options.count,
+                rules.max_hosts,
                 asdict(offer),
-                min_hosts=offer.min_hosts,
+                min_hosts=rules.min_hosts,
                 last_call_s=self.start_s,
                 timeout_s=timeout_s,
             )
@@ -148,7 +148,7 @@ class _FirstJobHost(HostRole):
             raise
         except AlreadyTraining as running:
             offer = parse_body(JobOffer, running.offer)
-            if not self.offer.kind == offer.kind == "range":
+            if not (rules.survivors_continue and offer.command == LAUNCH):
                 raise ConfigError("Another run is training with this invitation.", next_step="Stop it first.") from None
             self.access.lobby.close()
             group = HostGroup.alone(self.access.lobby.address.host)
@@ -157,7 +157,7 @@ class _FirstJobHost(HostRole):
             edited += files.find_unlisted()
         self.is_resent = bool(edited)
         is_last_start = offer.attempt == offer.job.restarts and not edited
-        if offer.kind == "job" and is_last_start:  # Otherwise a late host waits, and may replace one.
+        if is_last_start and not rules.survivors_continue:  # Otherwise a late host waits, and may replace one.
             stack.enter_context(_refusing_joins(self.access, offer))
         verdict = self.job.train(self.script, group, offer, self.access, exchange, edited)
         return Meeting(self.job.run, self.access, self.script.config, verdict, is_reported=True)
