@@ -189,6 +189,9 @@ def test_killed_inviting_host_resumes_and_the_surviving_host_rejoins(hosts, span
     hosts.expect(1, "--invite")
     if not overrides:
         assert int(hosts.expect(1, r"Step (\d+) is saved on this host")[1]) == saved_step(hosts.run(1).root)
+    else:
+        hosts.expect(1, "Waiting up to")
+        assert hosts.run(1).is_in_use(), "`status` and `stop` must find the waiting command"
     reached = hosts.last_step(1)
     hosts.start(0, "resume", "runs/job", "--hosts", span, "--invite")
     hosts.expect_steps(0, 6)

@@ -54,15 +54,14 @@ from trainingkit.launch.checks import (
 )
 from trainingkit.launch.extension import repeated_overrides, rewind_if_extended
 from trainingkit.launch.hosts.continuation import RUNS, describe_origin, started_run
-from trainingkit.launch.hosts.host_group import HostGroup
 from trainingkit.launch.hosts.host_record import HostOptions, HostRecord
 from trainingkit.launch.hosts.layout import check_with_layout, record_layout
 from trainingkit.launch.hosts.roles import coordinate_run
 from trainingkit.launch.phases.command import asks_for_phase, default_folder_name, phase_recipe, repeated_settings
 from trainingkit.launch.phases.export_note import note_discarded_weights
 from trainingkit.launch.workers.fork_server import preload_workers, stop_fork_server
-from trainingkit.launch.workers.policy import GroupPolicy
-from trainingkit.launch.workers.supervisor import Conclude, Supervisor, ignore_stop_signals, interruptible
+from trainingkit.launch.workers.restarts import train_on_this_host
+from trainingkit.launch.workers.supervisor import Conclude, ignore_stop_signals, interruptible
 from trainingkit.launch.workers.worker_count import (
     file_sets_workers,
     fit_workers_to_devices,
@@ -71,7 +70,6 @@ from trainingkit.launch.workers.worker_count import (
     with_host_workers,
     workers_given,
 )
-from trainingkit.launch.workload import RecipeWorkload
 from trainingkit.recovery.bucket import refresh, replace_records
 from trainingkit.trainer.memory.sample_length import with_fitting_length
 from trainingkit.trainer.resume_advice import no_snapshot_error
@@ -309,8 +307,7 @@ def run_recipe(
         console.detach()
         if recipe.workers == 1:
             return conclude(run, _train_in_process(recipe, run))
-        supervisor = Supervisor(RecipeWorkload(recipe), run, HostGroup.alone())
-        return conclude(run, supervisor.train(GroupPolicy(recipe, run, [0] * recipe.workers, recipe.run.restarts)))
+        return conclude(run, train_on_this_host(recipe, run))
 
 
 def _record_start(recipe: Recipe, run: RunFolder, *, resuming: bool, changes: Sequence[SettingChange]) -> None:

@@ -34,7 +34,7 @@ from trainingkit.launch.hosts.host_group import HostGroup
 from trainingkit.launch.hosts.host_record import HostRecord, ScriptRecord
 from trainingkit.launch.hosts.invitations import InviteOptions
 from trainingkit.launch.hosts.lobby import LAUNCH, LobbyClient
-from trainingkit.launch.hosts.lost_stage import StageWait
+from trainingkit.launch.hosts.lost_host import HostWait
 from trainingkit.launch.hosts.offer import Offer, local_run_folder
 from trainingkit.launch.hosts.retry import JoinRetry
 from trainingkit.launch.hosts.roles import (
@@ -126,7 +126,7 @@ class _HostWithOwnCopy(RetryingHost):
         # Without an invitation, `launch` does not compress by default.
         return super().compiling_kernels() if isinstance(self._target, InviteOptions) else contextlib.nullcontext()
 
-    def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
+    def meet_and_train(self, stack: contextlib.ExitStack, wait: HostWait) -> Meeting:
         script = self._script
         target = self._target
         access = stack.enter_context(
@@ -136,7 +136,7 @@ class _HostWithOwnCopy(RetryingHost):
         offer = parse_body(JobOffer, lobby.receive_offer())
         introduce_host(lobby, offer)
         if offer.rules.is_open and isinstance(access, InvitedAccess) and isinstance(target, InviteOptions):
-            return join_open_run(script, joining_folder(offer, target, None), access, offer, stack)
+            return join_open_run(script, joining_folder(offer, target, None), access, offer, stack, wait)
         job = self._job.open(offer, None)
         if offer.script and offer.script.variables:
             names = ", ".join(offer.script.variables)

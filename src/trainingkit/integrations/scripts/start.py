@@ -30,8 +30,8 @@ from trainingkit.launch.hosts.host_group import HostGroup
 from trainingkit.launch.hosts.host_record import HostOptions, ScriptRecord
 from trainingkit.launch.hosts.roles import OpenHost, run_host
 from trainingkit.launch.workers.elastic import ElasticJob
-from trainingkit.launch.workers.policy import Launch
 from trainingkit.launch.workers.supervisor import Conclude, Supervisor, interruptible
+from trainingkit.launch.workers.survivors import run_with_survivors
 from trainingkit.recovery.bucket import refresh
 
 
@@ -86,8 +86,9 @@ def run_script(
                 verdict = _run_in_process(script, run)
             else:
                 elastic = Elastic(max_hosts=1, min_workers=script.config.run.min_workers or script.workers)
-                launch = Launch([0] * script.workers, ElasticJob(elastic, script.config.run.restarts))
-                verdict = Supervisor(script, run, HostGroup.alone()).launch(launch).verdict
+                job = ElasticJob(elastic, script.config.run.restarts)
+                supervisor = Supervisor(script, run, HostGroup.alone())
+                verdict = run_with_survivors(supervisor, [0] * script.workers, job).verdict
                 if script.adapt_to_failure(verdict):
                     outcome.clear(run)
                     verdict = _run_in_process(script, run)

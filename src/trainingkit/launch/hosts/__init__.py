@@ -7,7 +7,7 @@ access, invitations       reach other hosts by address or with an invitation, an
 group_start, layout       agree with the admitted hosts on the ranks, and on how to split the model
 open_run, open_peers      run one host of an open run, and exchange statuses and the result with the others
 continuation, retry       find the run that a repeated command continues, and retry a failed join
-lost_stage                wait for a lost host
+lost_host                 wait for a lost host
 last_lines                show the end of a failed host's output on another host
 host_record               the files that describe a launch to the next one
 """

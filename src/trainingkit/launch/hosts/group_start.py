@@ -26,11 +26,11 @@ from trainingkit.launch.hosts.access import Access, AlreadyTraining
 from trainingkit.launch.hosts.host_group import HostGroup, rank_order, require_reachable
 from trainingkit.launch.hosts.host_record import HostRecord
 from trainingkit.launch.hosts.layout import agree_layout
-from trainingkit.launch.hosts.lost_stage import StageWait
+from trainingkit.launch.hosts.lost_host import HostWait
 from trainingkit.launch.hosts.offer import Offer, host_fingerprint, shared_table
 from trainingkit.launch.workers.ending import NOT_NEEDED
-from trainingkit.launch.workers.policy import GroupPolicy
-from trainingkit.launch.workers.supervisor import LOST_STAGE, Supervisor
+from trainingkit.launch.workers.restarts import train_on_this_host, train_with_restarts
+from trainingkit.launch.workers.supervisor import Supervisor
 from trainingkit.launch.workload import RecipeWorkload
 from trainingkit.recovery.journal.rollback import read_history
 from trainingkit.trainer.session.agreement import compare_fingerprints
@@ -58,7 +58,7 @@ def gather_and_train(
     data: DataInfo,
     changes: Sequence[SettingChange],
     is_postponed: bool,
-    wait: StageWait,
+    wait: HostWait,
 ) -> Verdict:
     """Train as the first host. If the other hosts have kept the run alive, join it instead of starting a second one."""
     rules = offer.rules
@@ -77,7 +77,7 @@ def gather_and_train(
         access.lobby.close()
         current = parse_body(Offer, running.offer)
         current = replace(current, data=offer.data or current.data)
-        return join_late(access, access.lobby.address.host, recipe, run, current, owns_folder=True)
+        return join_late(access, access.lobby.address.host, recipe, run, current, wait, owns_folder=True)
     return train_with_group(recipe, run, access, group, offer, data, wait, changes=changes, is_postponed=is_postponed)
 
 
@@ -88,7 +88,7 @@ def train_with_group(
     group: HostGroup,
     offer: Offer,
     data: DataInfo,
-    wait: StageWait,
+    wait: HostWait,
     *,
     changes: Sequence[SettingChange] = (),
     owns_folder: bool = True,
@@ -152,12 +152,8 @@ def train_with_group(
         if HOST_RANGE_RESTARTS.matches(features):
             print_line(notice(HOST_RANGE_RESTARTS, features))
     supervisor = Supervisor(RecipeWorkload(recipe), run, group, offer, owns_folder=owns_folder, access=access)
-    verdict = supervisor.train(
-        GroupPolicy(recipe, run, host_of_rank, restarts, index=group.index, offer=offer, access=access)
-    )
-    if verdict.status == LOST_STAGE:
-        wait.begin(run, recipe, verdict, owns_folder=owns_folder)
-    return verdict
+    verdict = train_with_restarts(supervisor, host_of_rank, restarts)
+    return wait.begin_if_needed(verdict, run, recipe, access, owns_folder=owns_folder)
 
 
 def _train_alone(recipe: Recipe, run: RunFolder) -> Verdict:
@@ -165,8 +161,7 @@ def _train_alone(recipe: Recipe, run: RunFolder) -> Verdict:
     with run.written():
         save_recipe(run, recipe)
     announce_folder(run)
-    supervisor = Supervisor(RecipeWorkload(recipe), run, HostGroup.alone())
-    return supervisor.train(GroupPolicy(recipe, run, [0] * recipe.workers, recipe.run.restarts))
+    return train_on_this_host(recipe, run)
 
 
 def _leave_run_to(host: int, group: HostGroup) -> Verdict:
@@ -178,8 +173,11 @@ def _leave_run_to(host: int, group: HostGroup) -> Verdict:
     return NOT_NEEDED
 
 
-def join_late(access: Access, ip: str, recipe: Recipe, run: RunFolder, offer: Offer, *, owns_folder: bool) -> Verdict:
+def join_late(
+    access: Access, ip: str, recipe: Recipe, run: RunFolder, offer: Offer, wait: HostWait, *, owns_folder: bool
+) -> Verdict:
     """Join a run that is already training. Its members are fetched again, as loading the model may have taken long."""
+    wait.end()
     current = access.fetch_offer()
     if current is not None:
         offer = replace(offer, members=[*parse_body(Offer, current).members, *offer.members])
@@ -191,7 +189,7 @@ def join_late(access: Access, ip: str, recipe: Recipe, run: RunFolder, offer: Of
     supervisor = Supervisor(
         RecipeWorkload(recipe), run, HostGroup.alone(ip), offer, owns_folder=owns_folder, access=access
     )
-    return supervisor.train(GroupPolicy(recipe, run, [0] * recipe.workers, restarts=0, offer=offer, access=access))
+    return train_with_restarts(supervisor, [0] * recipe.workers, max_restarts=0)
 
 
 def _announce_start(recipe: Recipe, group: HostGroup, order: Sequence[int], *, has_host_range: bool) -> None:

@@ -46,8 +46,8 @@ from trainingkit.launch.hosts.rules import OPEN_RULES
 from trainingkit.launch.sharing.run_copies import SpareCopies, remove_interrupted_copies, stored_step
 from trainingkit.launch.workers.elastic import ElasticJob, Interruption, ReadStatuses
 from trainingkit.launch.workers.ending import FINISHED, FINISHED_ELSEWHERE, Attempt, NextAction
-from trainingkit.launch.workers.policy import Launch
 from trainingkit.launch.workers.supervisor import Supervisor
+from trainingkit.launch.workers.survivors import run_with_survivors
 from trainingkit.launch.workload import Workload
 from trainingkit.recovery.branches import read_lineage
 from trainingkit.recovery.journal.rollback import read_history
@@ -67,7 +67,7 @@ _FailureKey = tuple[str, bool]
 
 
 class OpenRun:
-    """The `MembershipPolicy` of an open run. It answers other hosts until `close`.
+    """One host of an open run. It answers other hosts until `close`.
 
     Args:
         offer: What joining hosts receive. Its `launch_id` is the run's ID.
@@ -125,7 +125,7 @@ class OpenRun:
             self._workload, self._run, group, self._offer, owns_folder=self._owns_folder, access=self._access
         )
         has_finished_training = self._take_over_folder()
-        verdict = FINISHED if has_finished_training else supervisor.train(self)
+        verdict = FINISHED if has_finished_training else self._train_with_others(supervisor)
         with _until_signal():
             self._serve_others(verdict)
         if verdict.exit_code != exitcodes.DONE:
@@ -134,14 +134,16 @@ class OpenRun:
             remainder = self._workload.after_copied_result(reports=self._had_rank_zero())
             if remainder is not None:
                 print_line("Running the script on the final snapshot, so that it writes its outputs on this host too.")
-                launch = Launch([0], ElasticJob(Elastic(max_hosts=1), max_replacements=0))
-                return Supervisor(remainder, self._run, group).launch(launch).verdict
+                job = ElasticJob(Elastic(max_hosts=1), max_replacements=0)
+                return run_with_survivors(Supervisor(remainder, self._run, group), [0], job).verdict
         return verdict
 
-    def next_launch(self, previous: Attempt | None) -> Launch | Verdict:
+    def close(self) -> None:
+        """Stop answering other hosts."""
+        self._peers.close()
+
+    def _train_with_others(self, supervisor: Supervisor) -> Verdict:
         """Search for the other hosts, and join them, train alone, or copy their result."""
-        if previous is not None and not self._should_rejoin(previous):
-            return previous.verdict
         while True:
             action, other = self._search(self._search_s)
             self._search_s = SEARCH_S
@@ -154,17 +156,16 @@ class OpenRun:
                 self._next_action = NextAction.EXIT
                 return Verdict(exitcodes.PREEMPTED, "preempted", message)
             if action != Action.FETCH:
-                return self._prepare_launch(other)
-            if self._is_spare and self._spare_copies.is_slow:
+                job = self._prepare_launch(other)
+                attempt = run_with_survivors(supervisor, [0] * self._workload.workers, job)
+                if not self._should_rejoin(attempt):
+                    return attempt.verdict
+            elif self._is_spare and self._spare_copies.is_slow:
                 self._next_action = NextAction.EXIT
                 return FINISHED_ELSEWHERE
-            if other is not None and self._fetch(other):
+            elif other is not None and self._fetch(other):
                 self._next_action = NextAction.SHARE_RESULT
                 return FINISHED
-
-    def close(self) -> None:
-        """Stop answering other hosts."""
-        self._peers.close()
 
     def _take_over_folder(self) -> bool:
         """Take over the run folder, and return whether only what follows training remains to be done."""
@@ -264,8 +265,8 @@ class OpenRun:
             time.sleep(POLL_S)
         return Choice(Action.STOP)
 
-    def _prepare_launch(self, other: HostStatus | None) -> Launch:
-        """Return a launch whose workers join `other`, or train alone if it is None."""
+    def _prepare_launch(self, other: HostStatus | None) -> ElasticJob:
+        """Return a job whose workers join `other`, or train alone if it is None."""
         workers = self._workload.workers
         awaits_members = self._awaits_members_since is not None
         if other is None:
@@ -291,7 +292,7 @@ class OpenRun:
         )
         job = ElasticJob(elastic, self._workload.config.run.restarts, compare=self._compare_branches)
         self._launched = job, other
-        return Launch([0] * workers, job)
+        return job
 
     def _begin_joining(self, other: HostStatus) -> None:
         print_detail(f"The run is training at step {other.step}. This host catches up, and is then admitted.")

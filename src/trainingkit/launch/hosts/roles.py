@@ -1,11 +1,10 @@
 """Start a multi-host run, as its first host (`--hosts`) or as a joining one (`join`).
 
-Every host runs the loop of `run_host`: meet the others, train a `Workload` under a `MembershipPolicy`, judge the
-result, and meet again if that can help.
+Every host runs the loop of `run_host`: meet the others, train a `Workload`, and meet again if that can help.
 
 Each host checks its inputs and locks its run folder. Once the `lobby` has admitted it, it continues in `group_start`.
 
-If a run cannot be elastic and loses its hub, its launchers wait for the hub and meet again.
+Hosts that cannot continue without a lost one wait for it (`lost_host`), and meet again.
 Elastic hosts also meet again if they have no majority and a host returns, or if the run has restarted without them.
 
 An open run waits in no lobby. Its first host closes the lobby, and a joiner's `LobbyClient` fetches the offer from
@@ -61,7 +60,7 @@ from trainingkit.launch.hosts.layout import check_or_postpone
 from trainingkit.launch.hosts.leaving import describe_requester
 from trainingkit.launch.hosts.leftovers import Leftovers
 from trainingkit.launch.hosts.lobby import LobbyClient, LobbyClosed
-from trainingkit.launch.hosts.lost_stage import StageWait, check_own_shards, check_worker_count, with_requirements
+from trainingkit.launch.hosts.lost_host import HostWait, check_own_shards, check_worker_count, with_requirements
 from trainingkit.launch.hosts.offer import (
     Offer,
     downloaded_inputs,
@@ -83,9 +82,9 @@ from trainingkit.launch.hosts.retry import NO_CONTACT_S, Countdown, JoinRetry, i
 from trainingkit.launch.hosts.rules import RunRules, resolve_rules
 from trainingkit.launch.phases.tokenizer import pack_tokenizer
 from trainingkit.launch.sharing.shared_data import Download
-from trainingkit.launch.workers.ending import REJOINING
+from trainingkit.launch.workers.ending import REJOINING, WAITING
 from trainingkit.launch.workers.fork_server import preload_workers
-from trainingkit.launch.workers.supervisor import DISCONNECTED, LOST_STAGE, Conclude, interruptible
+from trainingkit.launch.workers.supervisor import Conclude, interruptible
 from trainingkit.launch.workers.worker_count import with_host_workers
 from trainingkit.launch.workload import RecipeWorkload, Workload
 from trainingkit.recovery.branches import read_lineage
@@ -149,7 +148,7 @@ class HostRole(abc.ABC):
     """A host's role, which determines how it connects to the others."""
 
     @abc.abstractmethod
-    def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
+    def meet_and_train(self, stack: contextlib.ExitStack, wait: HostWait) -> Meeting:
         """Connect, check the inputs and train. The connections and the folder's lock last until `stack` closes."""
 
     def prepare_return(self, meeting: Meeting) -> HostRole:
@@ -192,20 +191,18 @@ class RetryingHost(HostRole):
 
 def run_host(host: HostRole, conclude: Conclude) -> int:
     """Take part in a run until it is over for this host, and return the exit code."""
-    with host.compiling_kernels(), StageWait(conclude) as wait:
+    with host.compiling_kernels(), HostWait(conclude) as wait:
         while True:
             try:
                 with contextlib.ExitStack() as stack:
                     meeting = host.meet_and_train(stack, wait)
-                    if meeting.verdict.status not in (REJOINING, LOST_STAGE):
+                    if meeting.verdict.status not in (REJOINING, WAITING):
                         host.explain_failure(meeting)
-                        code = conclude_meeting(meeting, conclude)  # `stack` still holds the folder's lock.
-                        if not _awaits_hub(meeting):
-                            return code
+                        return _conclude_meeting(meeting, conclude)  # `stack` still holds the folder's lock.
                 host = host.prepare_return(meeting)
             except TrainingKitError as error:
                 host.wait_or_raise(error)
-    return wait.exit_code  # `StageWait` has suppressed the error that ended its wait, and has concluded the run.
+    return wait.exit_code  # `HostWait` has suppressed the error that ended its wait, and has concluded the run.
 
 
 def coordinate_run(
@@ -264,7 +261,7 @@ class _FirstHost(HostRole):
     def compiling_kernels(self) -> contextlib.AbstractContextManager[None]:
         return _compiling_for(self.recipe)
 
-    def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
+    def meet_and_train(self, stack: contextlib.ExitStack, wait: HostWait) -> Meeting:
         recipe = self.recipe
         run = self.run
         rules = self.rules
@@ -302,7 +299,7 @@ class _FirstHost(HostRole):
         self.recipe = with_chosen_layout(self.recipe, self.run)
         if settings := chosen_settings(self.recipe, self.run):
             self.recipe = self.recipe.with_layout(settings)
-        if status == LOST_STAGE:
+        if status == WAITING:
             self.recipe = load_run_recipe(self.run)  # the workers may have chosen the layout
         options = replace(self.options, invite=invite and replace(invite, early_port=None))
         return replace(self, options=options, resuming=True, changes=(), timeout_s=self.recipe.membership.wait_s)
@@ -322,7 +319,7 @@ class OpenHost(HostRole):
         """Compile the codecs while this host trains alone."""
         return _compiling_for(self.workload.config)
 
-    def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
+    def meet_and_train(self, stack: contextlib.ExitStack, wait: HostWait) -> Meeting:
         """Print the invitation, and train at once."""
         workload = self.workload
         run = self.run
@@ -366,7 +363,7 @@ class _JoiningHost(RetryingHost):
         print_detail(f"Once it has connected, this host retries for {limit} if the network fails.")
         self._has_connected = bool(self._invite and self._invite.own_relay)
 
-    def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
+    def meet_and_train(self, stack: contextlib.ExitStack, wait: HostWait) -> Meeting:
         """Fetch the offer, and join what it describes: a job of `launch`, an open run, or a run with `--hosts`."""
         earlier = _run_to_continue(self._invite, self._request.folder)
         route = replace(self._invite, needs_hub=False) if self._invite and earlier else self._target
@@ -384,7 +381,7 @@ class _JoiningHost(RetryingHost):
                 printable(f"No other host answers. Continuing the unfinished run {short_path(earlier.root)} alone.")
             )
             self._track(earlier)
-            return join_open_run(self._stored_workload(earlier), earlier, access, None, stack)
+            return join_open_run(self._stored_workload(earlier), earlier, access, None, stack, wait)
         if isinstance(access, InvitedAccess) and not earlier:  # This runs before the tunnel closes for a retry.
             stack.push(lambda _, error, __: access.raise_if_run_has_ended() if is_network_failure(error) else None)
         lobby = self._connect(access, can_continue_alone=earlier is not None, is_first_contact=is_first_contact)
@@ -402,14 +399,14 @@ class _JoiningHost(RetryingHost):
             self._track(run)
             if offer.script is not None and isinstance(access, InvitedAccess):
                 script = self._require_scripts().receive(offer, run)
-                return join_open_run(script, run, access, offer, stack, no_contact_s)
+                return join_open_run(script, run, access, offer, stack, wait, no_contact_s)
             print_detail("Looking for the model and the data on this host.")
             check_own_shards(offer, run)
             recipe = self._local_recipe(offer, run)
         summary = f"Recipe from {lobby.peer}, with this host's paths:\n{summarize_recipe(recipe, run)}"
         print_detail(printable(summary), brief=printable(name_recipe(recipe, lobby.host_name)))
         if offer.rules.is_open and isinstance(access, InvitedAccess):
-            return join_open_run(RecipeWorkload(recipe), run, access, offer, stack, no_contact_s)
+            return join_open_run(RecipeWorkload(recipe), run, access, offer, stack, wait, no_contact_s)
         return Meeting(run, access, recipe, _prepare_and_train(recipe, run, access, lobby, offer, stack, wait))
 
     def _track(self, run: RunFolder) -> None:
@@ -468,6 +465,7 @@ def join_open_run(
     access: InvitedAccess,
     offer: Offer | None,
     stack: contextlib.ExitStack,
+    wait: HostWait,
     no_contact_s: float = NO_CONTACT_S,
 ) -> Meeting:
     """Train the open run that another host offers, or without an offer, the one that this host has joined earlier."""
@@ -480,7 +478,8 @@ def join_open_run(
         search_s = SEARCH_S
         is_sharing = offer.data is not None
     check_open_run(run, offer, fingerprint)
-    owns_folder = stack.enter_context(_lock_folder(run, offer, access, "joined"))
+    wait.end()  # A lost hub may have resumed its run as an open one.
+    owns_folder = stack.enter_context(_lock_folder(run, offer, access, "joined", wait=wait))
     if is_sharing:
         shared = workload.serve(None, access.ip, stack)  # the sharing host may leave
         offered_keys = offer.data.keys if offer.data else ()
@@ -532,7 +531,7 @@ def _prepare_and_train(
     lobby: LobbyClient,
     offer: Offer,
     stack: contextlib.ExitStack,
-    wait: StageWait,
+    wait: HostWait,
 ) -> Verdict:
     """Check and load the inputs of a joining host, and train. The run folder stays locked until `stack` closes."""
     if not access.invited:
@@ -559,7 +558,7 @@ def _prepare_and_train(
             offer = replace(offer, data=serve_inputs(inputs, lobby.local_ip, stack))
     if offer.is_training:
         with interruptible(run, "join again"):
-            return join_late(access, lobby.local_ip, recipe, run, offer, owns_folder=owns_folder)
+            return join_late(access, lobby.local_ip, recipe, run, offer, wait, owns_folder=owns_folder)
     group = lobby.wait_for_start()
     with interruptible(run, "join again"):
         return train_with_group(
@@ -577,7 +576,7 @@ def reporting_failure(lobby: LobbyClient) -> Iterator[None]:
         raise
 
 
-def conclude_meeting(meeting: Meeting, conclude: Conclude) -> int:
+def _conclude_meeting(meeting: Meeting, conclude: Conclude) -> int:
     """Report the end of a launch. The invitation of a finished run is deleted, so that it is never used again."""
     run = meeting.run
     verdict = meeting.verdict
@@ -596,19 +595,6 @@ def _forget_invitation(run: RunFolder) -> None:
         saved_path(run.root.resolve()).unlink()
 
 
-def _awaits_hub(meeting: Meeting) -> bool:
-    """Return whether the launch ended only because the hub was lost, and if so, print what happens next."""
-    access = meeting.access
-    if meeting.verdict.status != DISCONNECTED or not access.has_lost_hub():
-        return False
-    how = "`trainingkit relay` is started again" if access.has_relay else "the inviting host resumes it with --invite"
-    print_line(
-        f"The run continues by itself if {how} within {format_seconds(meeting.config.membership.wait_s)}. "
-        "To continue it from this host's newest snapshot instead, press Ctrl-C and use the command above."
-    )
-    return True
-
-
 @contextlib.contextmanager
 def _lock_folder(
     run: RunFolder,
@@ -617,7 +603,7 @@ def _lock_folder(
     part: HostPart,
     *,
     is_open: bool = False,
-    wait: StageWait | None = None,
+    wait: HostWait | None = None,
 ) -> Iterator[bool]:
     """Lock the run folder. Yield False if another host of this launch has locked it first, on a shared disk."""
     is_new = not run.root.exists()

@@ -1,7 +1,9 @@
 """How one launcher starts, watches and restarts its workers.
 
-supervisor, policy      launch the workers, and decide with whom they train and whether they restart
-ending                  decide what follows once they have ended: the action, the exit code and the message
+supervisor              start the workers of one launch, so that they find those of the other hosts
+survivors, together     the two policies: after a loss, the other workers continue, or all of them end
+restarts                choose the policy of a recipe, and restart its workers
+losses, ending          decide what a lost worker means, and what follows once all have ended
 pool, fork_server       start the worker processes, and forward signals to them
 elastic                 replace single workers of a run that continues without them
 program                 find what `python` would run for a command

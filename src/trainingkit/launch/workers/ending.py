@@ -1,12 +1,16 @@
-"""Decide what a command does once its workers have ended, and with which exit code and message.
+"""Decide what a launch's end means: whether the run has succeeded, can restart, or waits for a lost host.
 
-`decide_ending` is the whole decision for a host of an elastic or open run. It builds on `judge_launch`, which is enough
-where all workers end together. Both are pure: the launcher collects the facts, and carries out the result.
+`judge_group` decides for hosts whose workers end together, and `decide_ending` for a host whose peers may continue.
+Both build on `judge_launch`, and are pure: the launcher collects the facts, and carries out the result.
+
+A restart can help after a crash, a kill, a hang or a failed collective. It cannot after a stop request, or after an
+exception, which would only recur.
 """
 
 from __future__ import annotations
 
 import enum
+from collections.abc import Sequence
 from dataclasses import dataclass, field, replace
 
 from trainingkit.cluster.membership.states import State
@@ -17,6 +21,10 @@ REJOINING = "rejoining"
 """The status of a verdict after which this host meets the others again by itself."""
 DEPARTED = "departed"
 """The status of a verdict for a host that has left a run, which continues on the others."""
+DISCONNECTED = "disconnected"
+"""The status of a verdict whose only cause is a lost connection to another launcher."""
+WAITING = "waiting"
+"""The status of a verdict after which this host waits for one without which the run cannot continue."""
 FINISHED = Verdict(exitcodes.DONE, "done", "")
 FINISHED_ELSEWHERE = Verdict(
     exitcodes.DONE, "done", "The run has finished on another host. This spare's link is too slow to copy the result."
@@ -77,7 +85,7 @@ class WorkersEnd:
 
     Args:
         outcomes, crashed: See `judge_launch`.
-        departure, exclusion, rejoin_reason: See `ElasticJob`.
+        departure, exclusion, rejoin_reason, has_lost_split_replica, has_lost_last_replica: See `ElasticJob`.
         has_trained: Whether training has finished, and this host has the final snapshot.
         has_ranks: False if the workers were still waiting to be admitted.
     """
@@ -89,6 +97,50 @@ class WorkersEnd:
     rejoin_reason: str = ""
     has_trained: bool = False
     has_ranks: bool = True
+    has_lost_split_replica: bool = False
+    has_lost_last_replica: bool = False
+
+
+@dataclass(frozen=True)
+class HostResult:
+    """How a host's workers have ended, as it tells the others. `crashed` and `signal` are those of `LaunchResult`."""
+
+    outcomes: list[Outcome]
+    crashed: dict[int, str]
+    signal: str | None
+
+
+@dataclass(frozen=True)
+class GroupEnd:
+    """How the workers of all hosts have ended.
+
+    Args:
+        results: Each host's result, or None if it has not answered.
+        names, index: The hosts' names, and this host's position among them.
+    """
+
+    results: Sequence[HostResult | None]
+    host_of_rank: Sequence[int]
+    names: Sequence[str]
+    index: int
+
+    @property
+    def reported(self) -> list[Outcome]:
+        """All outcomes that the hosts have sent. A rank whose disk is full may have several."""
+        return [each for result in self.results if result for each in result.outcomes]
+
+    @property
+    def outcomes(self) -> dict[int, Outcome]:
+        """The outcome of each rank. For one whose disk is full, that which another host has stored for it counts."""
+        reported = self.reported
+        stored_elsewhere = [each for each in reported if each.saved_elsewhere and each.status != "failed"]
+        return {each.rank: each for each in (*reported, *stored_elsewhere)}
+
+    @property
+    def unsaved_outcome(self) -> Outcome | None:
+        """The outcome of one of this host's ranks, if only the other disks have its snapshot."""
+        own_ranks = [rank for rank, host in enumerate(self.host_of_rank) if host == self.index]
+        return next((each for each in self.reported if each.saved_elsewhere and each.rank in own_ranks), None)
 
 
 @dataclass(frozen=True)
@@ -101,6 +153,8 @@ class Role:
         passes_exit_code: Whether its command ends with the script's exit code, even if it has left the run.
         rejoin_command: The command that brings it back, or "" if it must resume the run.
         return_advice: A sentence on how to return after a failure, or "" if it has trained alone.
+        is_only_host: Whether the run admits no other host.
+        has_started_alone: Whether it has begun this launch by itself, even if others have joined since.
     """
 
     is_open: bool
@@ -109,6 +163,8 @@ class Role:
     rejoin_command: str = ""
     return_advice: str = ""
     passes_exit_code: bool = False
+    is_only_host: bool = False
+    has_started_alone: bool = False
 
 
 def decide_ending(signal: str | None, end: WorkersEnd, role: Role, peers: int) -> Attempt:
@@ -118,8 +174,19 @@ def decide_ending(signal: str | None, end: WorkersEnd, role: Role, peers: int) -
         signal: The name of the signal that the command has received, if any.
         peers: The number of other hosts that are connected.
     """
+    alone = judge_launch(end.outcomes, 0, end.crashed, signal)
+    if role.is_only_host:
+        # The workers of a split replica are always replaced, so a restart drops none of them either.
+        return replace(alone, lost_ranks=()) if end.has_lost_split_replica else alone
+    # A host that has started the run by itself can restart it, without agreeing on that with others.
+    if role.has_started_alone and end.has_lost_last_replica and alone.should_restart:
+        return alone
     if role.passes_exit_code:
         return Attempt(_judge_script(signal, end))
+    return _choose_next_action(signal, end, role, peers)
+
+
+def _choose_next_action(signal: str | None, end: WorkersEnd, role: Role, peers: int) -> Attempt:
     verdict = _judge_host(signal, end, role)
     if verdict.status == REJOINING:
         notice = "" if end.rejoin_reason else verdict.message
@@ -184,6 +251,47 @@ def _judge_workers(signal: str | None, end: WorkersEnd, role: Role) -> Verdict:
         cause = next(each.message for each in end.outcomes.values() if each.status == "failed")
         return replace(attempt.verdict, status=REJOINING, message=cause.partition("\n")[0])
     return attempt.verdict
+
+
+def judge_group(end: GroupEnd, *, awaits_lost_hosts: bool) -> Attempt:
+    """Return the result of a launch whose workers have ended together.
+
+    Args:
+        awaits_lost_hosts: Whether the run waits for a host that had a part of the model, if no restart replaces it.
+    """
+    attempt = _combine_results(end)
+    lost = [host for host, result in enumerate(end.results) if result is None]
+    if not lost and attempt.step:
+        lost = [end.host_of_rank[rank] for rank in attempt.lost_ranks]
+    # The loss can surface as any error, above all during startup. One with another cause recurs.
+    is_done = any(each.status == "done" for each in end.reported)
+    is_stopped = any(result.signal for result in end.results if result)
+    if not (awaits_lost_hosts and lost) or end.index in lost or is_done or is_stopped:
+        return attempt
+    advice = "Run the same `trainingkit join` command again, there or on another machine."
+    if lost[0] == 0:
+        advice = "If its command has ended, `trainingkit status RUN` there shows the command that continues."
+    message = f"Lost {end.names[lost[0]]}, which has a part of the model.\n{advice}"
+    return replace(attempt, verdict=Verdict(exitcodes.FAILED, WAITING, message, step=attempt.verdict.step))
+
+
+def _combine_results(end: GroupEnd) -> Attempt:
+    if end.unsaved_outcome is not None:
+        return Attempt(outcome.saved_elsewhere_verdict(end.unsaved_outcome))
+    outcomes = end.outcomes
+    suffixes = [f" on {name}" if name else "" for name in end.names]
+    answered = [(where, result) for where, result in zip(suffixes, end.results, strict=True) if result]
+    signals = [result.signal + where for where, result in answered if result.signal]
+    lost = sorted({host for host in end.host_of_rank if end.results[host] is None})
+    if not lost:
+        crashed = {rank: how + where for where, result in answered for rank, how in result.crashed.items()}
+        return judge_launch(outcomes, len(end.host_of_rank), crashed, signals[0] if signals else None)
+    verdict = outcome.verdict(outcomes, 0, {})
+    if not all(each.secondary for each in outcomes.values()):
+        return Attempt(verdict)
+    message = f"Lost the connection to {end.names[lost[0]]}. Check that host and the network."
+    verdict = Verdict(exitcodes.FAILED, DISCONNECTED, message, step=verdict.step)
+    return Attempt(verdict, lost_hosts=() if signals else tuple(lost))
 
 
 def judge_launch(

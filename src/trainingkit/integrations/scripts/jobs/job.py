@@ -58,10 +58,10 @@ from trainingkit.launch.hosts.host_record import HostRecord, ScriptRecord
 from trainingkit.launch.json_files import read_report, write_report
 from trainingkit.launch.workers.elastic import ElasticJob
 from trainingkit.launch.workers.ending import REJOINING
-from trainingkit.launch.workers.policy import Launch
 from trainingkit.launch.workers.pool import WorkerPool
 from trainingkit.launch.workers.program import DIRECT_ADVICE
 from trainingkit.launch.workers.supervisor import Supervisor
+from trainingkit.launch.workers.survivors import run_with_survivors
 from trainingkit.launch.workload import WorkerCommand
 
 WORKER = "trainingkit.integrations.launched.worker"
@@ -179,11 +179,12 @@ class Job:
             workload = _JobWorkload(script.record, settings, offer, position, len(group.names))
             supervisor = Supervisor(workload, self.run, group, offer, owns_folder=False, access=access)
             if not is_elastic:
-                monitor = partial(self._monitor, settings, group, offer, exchange)
-                return supervisor.launch(Launch(host_of_rank, monitor=monitor)).verdict
+                # These workers also end together, but write no outcomes, and must not be killed while they save.
+                with supervisor.open_pool(host_of_rank, needs_store=True) as pool:
+                    return self._monitor(settings, group, offer, exchange, pool)
             limits = Elastic(offer.rules.min_hosts, offer.rules.max_hosts, join=tuple(offer.members))
             elastic = ElasticJob(limits, 0, access, on_poll=partial(self._follow_range, settings))
-            verdict = supervisor.launch(Launch(host_of_rank, elastic)).verdict
+            verdict = run_with_survivors(supervisor, host_of_rank, elastic).verdict
             return self._explain_range(verdict, elastic, settings)
 
     def _agree_on_ranks(self, group: HostGroup, workers: int) -> tuple[list[int], int]:

@@ -44,7 +44,7 @@ from trainingkit.launch.hosts.host_record import HostOptions, HostRecord, Script
 from trainingkit.launch.hosts.invitations import InviteOptions, read_saved, saved_path
 from trainingkit.launch.hosts.kernels import compiling_ahead
 from trainingkit.launch.hosts.lobby import LAUNCH, JoinServer
-from trainingkit.launch.hosts.lost_stage import StageWait
+from trainingkit.launch.hosts.lost_host import HostWait
 from trainingkit.launch.hosts.reconnect import (
     RENEWAL_NOTICE,
     refuse_renewal_for_relay,
@@ -130,7 +130,7 @@ class _FirstJobHost(HostRole):
     def compiling_kernels(self) -> contextlib.AbstractContextManager[None]:
         return compiling_ahead(parse_setting(self.offer.job.codec))
 
-    def meet_and_train(self, stack: contextlib.ExitStack, wait: StageWait) -> Meeting:
+    def meet_and_train(self, stack: contextlib.ExitStack, wait: HostWait) -> Meeting:
         rules = self.offer.rules
         files = self._list_files() if self.access.invited and not rules.survivors_continue else None
         offer, exchange = self._offer_files(files, stack) if files else (self.offer, None)

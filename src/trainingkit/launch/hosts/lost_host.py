@@ -1,8 +1,8 @@
-"""Keep a model-parallel run that uses `--invite` alive after it has lost a host.
+"""Keep an invited run alive after it has lost a host that it needs: one with a part of the model, or the hub.
 
-The workers cannot continue without that host's part of the model, so they end. The launchers return to the lobby, and
-resume from the newest snapshot once all hosts are present again. A machine that cannot take the lost host's place
-finds that out from the offer, before it is admitted.
+The workers cannot continue without that host, so they end. The launchers return to the lobby, and resume from the
+newest snapshot once all hosts are present again. A machine that cannot take the lost host's place finds that out from
+the offer, before it is admitted.
 """
 
 from __future__ import annotations
@@ -22,8 +22,10 @@ from trainingkit.core.outcome import Outcome, Verdict
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_seconds
 from trainingkit.launch import console
+from trainingkit.launch.hosts.access import Access
 from trainingkit.launch.hosts.host_record import HostRecord
 from trainingkit.launch.hosts.offer import Offer
+from trainingkit.launch.workers.ending import DISCONNECTED, WAITING
 from trainingkit.launch.workers.supervisor import Conclude
 from trainingkit.recovery import layout, manifest
 from trainingkit.recovery.manifest import FROZEN, MODEL, STATE, absent_shards, read_index
@@ -31,7 +33,7 @@ from trainingkit.recovery.manifest import FROZEN, MODEL, STATE, absent_shards, r
 POLL_S = 0.2
 
 
-class StageWait:
+class HostWait:
     """Keeps a run visible to `status` and `stop` while it waits for a lost host between two launches.
 
     As a context manager, it concludes a wait that a stop request, a signal or the time limit has ended.
@@ -52,7 +54,21 @@ class StageWait:
         """Whether this host is waiting for a lost one."""
         return self._run is not None
 
-    def begin(self, run: RunFolder, recipe: Recipe, verdict: Verdict, *, owns_folder: bool) -> None:
+    def begin_if_needed(
+        self, verdict: Verdict, run: RunFolder, recipe: Recipe, access: Access, *, owns_folder: bool
+    ) -> Verdict:
+        """Begin to wait if the last launch has lost a host that may return. The result's status is then `WAITING`."""
+        if verdict.status == DISCONNECTED and access.has_lost_hub():
+            how = "the inviting host resumes it with --invite"
+            if access.has_relay:
+                how = "`trainingkit relay` is started again"
+            advice = f"The run continues by itself if {how}. To continue it on this host instead, press Ctrl-C."
+            verdict = replace(verdict, status=WAITING, message=f"{verdict.message}\n{advice}")
+        if verdict.status == WAITING:
+            self._begin(run, recipe, verdict, owns_folder=owns_folder)
+        return verdict
+
+    def _begin(self, run: RunFolder, recipe: Recipe, verdict: Verdict, *, owns_folder: bool) -> None:
         """Print a waiting notice, and turn later stop requests into a KeyboardInterrupt in the main thread."""
         step = _saved_step(run)
         limit = format_seconds(recipe.membership.wait_s)
@@ -87,7 +103,7 @@ class StageWait:
         """Let the next launch lock the run folder."""
         self._lock.close()
 
-    def __enter__(self) -> StageWait:
+    def __enter__(self) -> HostWait:
         return self
 
     def __exit__(self, _kind: object, error: BaseException | None, _trace: object) -> bool:
