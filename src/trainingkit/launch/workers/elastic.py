@@ -151,6 +151,7 @@ class ElasticJob:
         *,
         needs_first: bool = False,
         shares_one_replica: Callable[[], bool] = lambda: False,
+        on_replacing: Callable[[], None] = lambda: None,
     ) -> WorkerResults:
         """Start the workers, wait for them, and return how they ended.
 
@@ -162,6 +163,7 @@ class ElasticJob:
             needs_first: Whether the first worker writes the outputs after training, so that only its result counts.
             shares_one_replica: Returns whether the hosts have started with a single replica that spans them. Until
                 another one joins, `should_kill` then applies during training too.
+            on_replacing: Called regularly while all running workers are replacements that have yet to be admitted.
         """
         # `fatal` is set when this launcher stops all its workers. It hides the exits that this causes.
         fatal: WorkerResults | None = None
@@ -198,6 +200,8 @@ class ElasticJob:
                         pool.stop(signal.SIGTERM if can_save else signal.SIGKILL)
                     if needs_first and worker.local_rank == 0:
                         first = result
+                if pool.running and all(map(self._is_joining, pool.running)):
+                    on_replacing()
                 is_first_busy = needs_first and any(each.local_rank == 0 for each in pool.running)
                 if self._has_finished and ended and not is_first_busy:
                     self._end_remaining_workers(pool)

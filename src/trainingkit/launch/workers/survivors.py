@@ -27,6 +27,7 @@ from trainingkit.launch.workers.ending import (
     judge_group,
 )
 from trainingkit.launch.workers.losses import WorkerResults
+from trainingkit.launch.workers.stranded import StrandedHosts
 from trainingkit.launch.workers.supervisor import Supervisor
 from trainingkit.launch.workers.together import end_together, exchange_results, store_outcomes
 
@@ -34,6 +35,12 @@ from trainingkit.launch.workers.together import end_together, exchange_results, 
 def run_with_survivors(supervisor: Supervisor, host_of_rank: list[int], job: ElasticJob) -> Attempt:
     """Run this host's workers until all of them have ended, and return what the host does next."""
     shares_one_replica = partial(_shares_one_replica, supervisor, host_of_rank, job)
+    stranded_hosts = StrandedHosts(supervisor.group, set(host_of_rank))
+
+    def on_replacing() -> None:
+        if _can_restart_with_group(supervisor, host_of_rank, job):
+            stranded_hosts.report_replacing()
+
     with (
         supervisor.open_pool(host_of_rank, needs_store=not job.joins_late, joins_late=job.joins_late) as pool,
         _accepting_joins(supervisor, job) as on_change,
@@ -45,6 +52,7 @@ def run_with_survivors(supervisor: Supervisor, host_of_rank: list[int], job: Ela
                 on_change,
                 needs_first=supervisor.workload.needs_first_worker,
                 shares_one_replica=shares_one_replica,
+                on_replacing=on_replacing,
             )
         except KeyboardInterrupt:
             if supervisor.access is not None and pool.leave_notice:
@@ -57,8 +65,12 @@ def run_with_survivors(supervisor: Supervisor, host_of_rank: list[int], job: Ela
             supervisor.group.abort()
         own = HostResult(list(results.outcomes.values()), results.crashed, signal_name)
         attempt = end_together(supervisor, own, host_of_rank)
-    elif signal_name is None:
-        attempt = _end_stranded(supervisor, host_of_rank, job)
+    elif signal_name is None and job.stranded and _can_restart_with_group(supervisor, host_of_rank, job):
+        if stranded_hosts.wait_for_all():
+            attempt = _end_stranded(supervisor, host_of_rank, job.stranded)
+        elif stranded_hosts.signal:
+            signal_name = stranded_hosts.signal
+            results = job.stranded  # It is not yet known whether the replacements' error has any other cause.
     if attempt is None:
         attempt = _end_alone(supervisor, host_of_rank, job, results, signal_name)
     return supervisor.explain(attempt, results.crashed)
@@ -89,11 +101,9 @@ def _can_restart_with_group(supervisor: Supervisor, host_of_rank: list[int], job
     return len(job.host_ids) == len(set(host_of_rank))
 
 
-def _end_stranded(supervisor: Supervisor, host_of_rank: list[int], job: ElasticJob) -> Attempt | None:
-    """Return the result of all hosts if none of them has a replica left, so that they can restart together."""
-    if job.stranded is None or not _can_restart_with_group(supervisor, host_of_rank, job):
-        return None
-    own = HostResult(list(job.stranded.outcomes.values()), job.stranded.crashed, None)
+def _end_stranded(supervisor: Supervisor, host_of_rank: list[int], members: WorkerResults) -> Attempt | None:
+    """Return the result by which hosts without any replica restart together, or None if one has left meanwhile."""
+    own = HostResult(list(members.outcomes.values()), members.crashed, None)
     end = exchange_results(supervisor, own, host_of_rank)
     if not all(end.results[host] for host in host_of_rank):
         return None
