@@ -13,7 +13,7 @@ import pytest
 from cli_runs import losses, saved_step
 
 from ranks import until
-from ranks.cli import orphans
+from ranks.cli import orphans, run_cli
 from support.elastic_runs import ENDLESS, Hosts, check_each_sample_once, settings
 from support.ports import reserve_port
 from trainingkit.cluster.tunnel.invitation import INVITATION_VARIABLE, Invitation
@@ -200,6 +200,19 @@ def test_killed_inviting_host_resumes_and_the_surviving_host_rejoins(hosts, span
     hosts.finish(75, 0, 1)
     assert saved_step(hosts.run(0).root) == saved_step(hosts.run(1).root) > reached
     check_printed_output(hosts, text)
+
+
+@pytest.mark.long
+def test_stop_ends_the_wait_for_a_lost_hub(hosts, tmp_path):
+    hosts.start(0, "train", "job.toml", *settings(*ENDLESS, *RESTARTS), "--hosts", "2", "--invite", *LOCAL)
+    hosts.start(1, "join", hosts.expect(0, JOIN_LINE)[1], "--allow-code")
+    hosts.expect_steps(1, 6)
+    hosts.commands[0].kill()
+    hosts.expect(1, "Waiting up to")
+    assert run_cli(["stop", "runs/job"], cwd=tmp_path / "h1").code == 0
+    hosts.finish(75, 1)
+    hosts.expect(1, "trainingkit resume")
+    assert not hosts.run(1).stop.exists()
 
 
 @pytest.mark.slow
