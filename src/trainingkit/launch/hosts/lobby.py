@@ -146,6 +146,7 @@ class Lobby:
                 has_accepted = self._accept()  # If so, more connections may be waiting, so do not block.
                 message = self._inbox.get(timeout=0 if has_accepted else POLL_S)
                 self._handle_message(message, offer)
+        command_state.note("starting")
         self._listener.close()
         del self._ready[hosts - 1 :]
         for channel in list(self._strangers):
@@ -316,6 +317,7 @@ class LobbyClient:
         command_state.note("waiting", "Waiting for the other hosts.")
         console.detach()
         index, names = parse_body(tuple[int, list[str]], self._wait_for("start", "Waiting for the other hosts."))
+        command_state.note("starting")
         return HostGroup(index, [printable(name) for name in names], [self._channel], self._inbox)
 
     def close(self) -> None:

@@ -30,9 +30,7 @@ from trainingkit.launch.hosts.access import Access
 from trainingkit.launch.hosts.host_group import HostGroup
 from trainingkit.launch.hosts.host_record import is_model_parallel
 from trainingkit.launch.hosts.offer import Offer
-from trainingkit.launch.workers.ending import (
-    Attempt,
-)
+from trainingkit.launch.workers.ending import Attempt
 from trainingkit.launch.workers.pool import WorkerPool
 from trainingkit.launch.workload import Workload
 

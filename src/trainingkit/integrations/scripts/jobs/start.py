@@ -148,7 +148,7 @@ class _FirstJobHost(HostRole):
             raise
         except AlreadyTraining as running:
             offer = parse_body(JobOffer, running.offer)
-            if not (rules.survivors_continue and offer.command == LAUNCH):
+            if not (rules.survivors_continue and offer.rules.survivors_continue and offer.command == LAUNCH):
                 raise ConfigError("Another run is training with this invitation.", next_step="Stop it first.") from None
             self.access.lobby.close()
             group = HostGroup.alone(self.access.lobby.address.host)
