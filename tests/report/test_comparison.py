@@ -65,6 +65,11 @@ def test_all_runs_use_the_training_loss_if_one_lacks_evaluations(tmp_path, pair)
     assert comparison.warnings() == ["The runs have different data, so their losses may not be comparable."]
 
 
+def test_runs_in_distant_folders_keep_their_short_names(tmp_path, pair):
+    comparison = RunComparison([pair[0], trained(tmp_path / "cache/buckets/remote", [])])
+    assert [run.name for run in comparison.runs] == ["plain", "remote"]
+
+
 def test_codec_is_the_last_level_that_auto_has_chosen(tmp_path, pair):
     run = trained(tmp_path / "auto", [], more=[event(5, "rung")], sync={"name": "auto: none"})
     for number, level in ((0, {"codec": "none"}), (5, {"codec": "all|int2", "every": 4})):
@@ -86,7 +91,7 @@ def test_runs_without_steps_losses_or_traffic_are_listed(tmp_path):
     ]
     assert [warning.split()[0] for warning in comparison.warnings()] == ["a/run", "b/run"]
     assert "<b>job" not in comparison.render()
-    assert "a/run" in RunComparison([empty, make_run(tmp_path / "c", {})]).render()
+    assert "<h1>run and c</h1>" in RunComparison([empty, make_run(tmp_path / "c", {})]).render()
 
 
 def test_command_prints_the_tables_and_writes_the_page(tmp_path, pair):

@@ -98,10 +98,22 @@ def test_finished_run_that_is_extended_waits_for_its_hosts(tmp_path):
 @pytest.mark.parametrize("line", ["Waiting for the data loader", "error: a line of the script"])
 def test_output_does_not_change_the_state(tmp_path, line):
     run = make_run(tmp_path / "run", {})
+    command_state.begin(run)
     run.output.write_text(f"{line}\n")
     with run.locked():
         assert shown(run).state == "starting"
     assert shown(run).state == "interrupted"
+
+
+def test_failure_is_stored_and_shown_without_credentials(tmp_path, monkeypatch):
+    monkeypatch.setenv("DB_PASSWORD", "correct-horse-battery")
+    secrets = ["correct-horse-battery", "hf_" + "aB3" * 12, "abcdefgh234567" * 3]
+    run = make_trained(tmp_path / "run", "job", time.time())
+    command_state.begin(run)
+    command_state.note("failed", "Rank 0 failed.\nValueError: {} {} tk1://127.0.0.1:29400/{}".format(*secrets))
+    assert shown(run).message.startswith("Rank 0 failed. ValueError: ")
+    published = run.command_state.read_text() + render(read_run(run), live=True)
+    assert [secret for secret in secrets if secret in published] == []
 
 
 @pytest.mark.parametrize("stage", ["waiting", "failed"])
@@ -161,6 +173,15 @@ def test_stored_jobs_keep_their_state():
         stored = json.loads(path.read_text())
         status = shown(RunFolder(path.parent))
         assert (status.state, status.message, status.step) == (stored["state"], stored["message"], stored["steps"])
+
+
+def test_failure_that_an_earlier_release_has_only_logged_is_kept(tmp_path):
+    run = make_run(tmp_path / "run", {0: [start(), step(1)]})
+    log = "error: Rank 0 died: killed by SIGKILL.\n  logs:      run/logs/\nPage: run/report.html\n"
+    run.output.write_text(log)
+    assert (shown(run).state, shown(run).message) == ("failed", "Rank 0 died: killed by SIGKILL.")
+    run.output.write_text(f"{log}Continuing after step 1.\n")
+    assert shown(run).state == "interrupted"
 
 
 def test_values_that_earlier_releases_stored_as_text_are_converted(tmp_path):

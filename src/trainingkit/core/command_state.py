@@ -1,7 +1,7 @@
 """What a run's processes say about themselves, because no step record or outcome shows it.
 
 The command that holds a run folder notes when it waits for hosts, starts its workers, and fails. A worker notes why it
-takes no steps. `report.status` combines both with the records, and is the only code that decides a run's state.
+takes no steps. `report.state` combines both with the records, and is the only code that decides a run's state.
 Training must neither wait for these small files nor fail with them, so write errors are ignored.
 """
 
@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import json
 import time
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Literal
 
@@ -81,7 +81,9 @@ def note(stage: Stage, message: str = "") -> None:
     if _command.run is None or is_repeated:
         return
     _command.state = CommandState(stage, message, time.time())
-    _write(_command.run.command_state, _command.state)
+    if stage == "failed":  # The error may quote a script's output, and the report shows it to anyone.
+        message = _mask_credentials(message)
+    _write(_command.run.command_state, replace(_command.state, message=message))
 
 
 def note_workers_start() -> None:
@@ -92,6 +94,12 @@ def note_workers_start() -> None:
 def note_worker_wait(run: RunFolder, message: str, *, is_spare: bool = False) -> None:
     """Record why this worker waits. Any thread may call this."""
     _write(run.worker_wait, WorkerWait(message, is_spare, time.time(), writer_id(run.root)))
+
+
+def _mask_credentials(text: str) -> str:
+    from trainingkit.core.gate import Gate  # --help must not wait for its imports.
+
+    return Gate().redact(text.encode(errors="replace")).decode(errors="replace")
 
 
 def _write(path: Path, record: CommandState | WorkerWait) -> None:

@@ -31,9 +31,9 @@ from trainingkit.report.tables import Table
 Cost = Literal["steps", "seconds", "bytes"]
 COLORS = ("#0072b2", "#d55e00", "#009e73", "#cc79a7", "#e69f00", "#56b4e9")
 DASHES = ("solid", "dash", "dot", "dashdot")
-TREND_ROWS = 5
-TREND_SHARE = 40
-"""The training loss is averaged over this fraction of the shortest run, and at least `TREND_ROWS` steps."""
+MIN_TREND_STEPS = 5
+TREND_WINDOWS = 40
+"""The training loss is averaged over a window that fits this often into the shortest run."""
 
 
 @dataclass(frozen=True)
@@ -97,7 +97,8 @@ class RunComparison:
         source = "validation"
         if not all(len(curve.steps) >= 2 for curve in curves):
             shortest = min(run.table.step_count for run in trained)
-            curves = [_training_curve(run, metric, max(TREND_ROWS, shortest // TREND_SHARE)) for run in trained]
+            window_steps = max(MIN_TREND_STEPS, shortest // TREND_WINDOWS)
+            curves = [_training_curve(run, metric, window_steps) for run in trained]
             source = "training"
         self.measure = f"{source} {metric.replace('_', ' ')}"
         self.curves = [curve for curve in curves if len(curve.steps)]
@@ -196,7 +197,10 @@ class RunComparison:
 
 
 def _distinct_names(runs: Sequence[RunFolder]) -> list[str]:
-    """Name each run by its path below the folder that holds them all."""
+    """Name each run by its folder, or if two have the same name, by its path below the folder that holds them all."""
+    names = [run.root.name for run in runs]
+    if len(set(names)) == len(names):
+        return names
     parent = Path(os.path.commonpath([run.root.parent for run in runs]))
     return [str(run.root.relative_to(parent)) for run in runs]
 

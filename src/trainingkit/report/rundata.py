@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import json
 import math
+import os
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -31,8 +32,10 @@ from trainingkit.core.timeline import Timeline
 from trainingkit.core.units import format_names
 from trainingkit.report.history import FOR_REPORT, Limits, MetricsReader, RankRecords, Sample, file_version
 from trainingkit.upgrade.jobs import split_job_status
+from trainingkit.upgrade.records import read_logged_failure
 
 MAX_TIMELINES = 64
+TAIL_BYTES = 8192
 MAX_NAMES = 32
 """The most ranks or hosts that a sentence or a table lists."""
 T = TypeVar("T")
@@ -208,12 +211,28 @@ def read_run(run: RunFolder, limits: Limits = FOR_REPORT) -> RunData:
     return RunReader(run, limits).read()
 
 
+def read_tail(log: Path) -> str:
+    """Return the end of a command's output, or "" if it cannot be read."""
+    with contextlib.suppress(OSError), open(log, "rb") as file:
+        file.seek(max(0, file.seek(0, os.SEEK_END) - TAIL_BYTES))
+        return file.read().decode(errors="replace")
+    return ""
+
+
 def _read_job_and_command(run: RunFolder) -> tuple[JobProgress | None, CommandState | None]:
-    command = _read_json(run.command_state)
     if not run.job.is_file():
-        return None, _validate(CommandState, command)
-    progress, stored_command = split_job_status(_read_json(run.job))
-    return _validate(JobProgress, progress) or JobProgress(), _validate(CommandState, stored_command or command)
+        return None, _validate(CommandState, _read_command(run))
+    progress, command = split_job_status(_read_json(run.job))
+    command = command or _read_json(run.command_state)
+    return _validate(JobProgress, progress) or JobProgress(), _validate(CommandState, command)
+
+
+def _read_command(run: RunFolder) -> Any:
+    """Return the table of a `CommandState`, if any. Only an earlier release leaves a log without that file."""
+    with contextlib.suppress(OSError):
+        if not run.command_state.exists():
+            return read_logged_failure(read_tail(run.output), run.output.stat().st_mtime)
+    return _read_json(run.command_state)
 
 
 def _read_json(path: Path) -> Any:

@@ -6,8 +6,6 @@ The evidence is the same for a recipe, a script and a job of `launch`: whether t
 
 from __future__ import annotations
 
-import contextlib
-import os
 import time
 from dataclasses import dataclass
 from pathlib import Path
@@ -19,7 +17,7 @@ from trainingkit.core.command_state import CommandState, WorkerWait
 from trainingkit.core.records import writer_id
 from trainingkit.core.space_wait import describe_space_wait
 from trainingkit.report.hosts import last_own_step_s, own_departure
-from trainingkit.report.rundata import RunData
+from trainingkit.report.rundata import RunData, read_tail
 from trainingkit.report.steptable import StepTable
 
 State = Literal["starting", "training", "waiting", "finishing", "finished", "stopped", "failed", "interrupted"]
@@ -30,7 +28,6 @@ RECENT_STEPS = 50
 """The number of steps that show the current pace."""
 OVERDUE_S = 15.0
 """A run has stalled if its next step is this much later than twice the slowest recent step."""
-TAIL_BYTES = 8192
 NO_OUTCOME_REASON = "it recorded no outcome, so it was killed or its machine went down"
 
 
@@ -191,8 +188,4 @@ def _combine_outcomes(data: RunData, step: int) -> Finding:
 
 def last_line(log: Path) -> str:
     """Return the last line of a command's output that is not indented, to show what a starting command is doing."""
-    with contextlib.suppress(OSError), open(log, "rb") as file:
-        file.seek(max(0, file.seek(0, os.SEEK_END) - TAIL_BYTES))
-        lines = reversed(file.read().decode(errors="replace").splitlines())
-        return next((line for line in lines if line[:1].strip()), "")
-    return ""
+    return next((line for line in reversed(read_tail(log).splitlines()) if line[:1].strip()), "")

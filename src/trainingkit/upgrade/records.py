@@ -7,6 +7,8 @@ from collections.abc import Mapping
 from typing import Any
 
 _STATED_SPEEDUP = re.compile(r"(\d{1,6}\.\d\d) times that of the fastest host \((.{1,255}?)\) alone")
+_NO_MESSAGE = re.compile(r" |train |Page: |Step \d+ of \d+ |Step \d+ loss ")
+"""The start of an indented line, a progress bar or the report's path."""
 
 
 def upgrade_event_detail(event: str, text: str, detail: dict[str, Any]) -> dict[str, Any]:
@@ -24,6 +26,15 @@ def read_stated_speedup(text: str) -> dict[str, Any] | None:
     """Return the table of the `Speedup` that a stored text states, if any."""
     match = _STATED_SPEEDUP.search(text)
     return {"factor": float(match[1]), "fastest_host": match[2]} if match else None
+
+
+def read_logged_failure(output: str, time_s: float) -> dict[str, Any] | None:
+    """Return the table of a `CommandState` if `output.log` ends with an error, which used to be its only record."""
+    lines = (line for line in reversed(output.splitlines()) if line.strip() and not _NO_MESSAGE.match(line))
+    last = next(lines, "")
+    if not last.startswith("error: "):
+        return None
+    return {"stage": "failed", "message": last.removeprefix("error: "), "time_s": time_s}
 
 
 def upgrade_traffic(stored: Mapping[str, Any]) -> dict[str, Any]:
