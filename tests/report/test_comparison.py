@@ -98,7 +98,7 @@ def test_command_prints_the_tables_and_writes_the_page(tmp_path, pair):
     for _ in range(2):  # The second page replaces the first.
         ended = run_cli(["report", "plain", "int4"], cwd=tmp_path)
         assert (ended.code, ended.stderr) == (0, "")
-    assert "40 kB (0.167x)" in ended.stdout and ended.stdout.endswith("The page is comparison.html\n")
+        assert "40 kB (0.167x)" in ended.stdout and ended.stdout.endswith("The page is comparison.html\n")
     assert "<td>40 kB (0.167x)</td>" in (tmp_path / "comparison.html").read_text(encoding="utf-8")
 
 
