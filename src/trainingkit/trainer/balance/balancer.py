@@ -109,7 +109,7 @@ class Balancer:
         self._known: KnownSpeeds | None = known
         self._speed_cache, self._history = speed_cache, history
         self._overwrites_cache = known is not None
-        self._workload: Workload | None = None
+        self.workload: Workload | None = None
         self._warned = False
         self._store_after = STORED_AFTER
         fit_values = 0 if tracker is None or tracker.fits_all else len(SpeedFit().to_row())
@@ -122,7 +122,7 @@ class Balancer:
 
     def set_workload(self, workload: Workload | None) -> None:
         """Set the workload before the first step, and predict the ranks' speeds on it from earlier runs."""
-        self._workload = workload
+        self.workload = workload
         if workload is None or self._history is None:
             return
         if (speeds := self._history.predict(workload)) is not None:
@@ -183,7 +183,7 @@ class Balancer:
         """
         assert self._tracker is not None
         self.straggler, self._tracker.straggler = self._tracker.straggler, None
-        history, workload = self._history, self._workload
+        history, workload = self._history, self.workload
         cache = self._speed_cache if self._overwrites_cache or not is_equal else None
         if not self._store_after or (cache is None and (history is None or workload is None)):
             return

@@ -230,7 +230,7 @@ class Dealer(Balancer):
     def take_over(self, previous: Dealer) -> None:
         """Copy the previous balancer's state, including this rank's limits on micro-batch size and sample length."""
         self.restart_s = previous.restart_s
-        self.set_workload(previous._workload)
+        self.set_workload(previous.workload)
         self._has_new_members = True
         self._tokens, self._own_longest = previous._tokens, previous._own_longest
 
