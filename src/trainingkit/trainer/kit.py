@@ -14,6 +14,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import math
+import threading
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
@@ -626,7 +627,9 @@ class Kit:
         self._events.defer("waiting", text, show=False, detail={"hosts": list(hosts)})
         # A spare's own reason must stay, however the others fare.
         if self.session.place.local_rank == 0 and not self._loop.is_spare:
-            note_worker_wait(self.session.joins or self.session.run, text)
+            # A slow network disk must not delay the heartbeats, or the others would drop this worker.
+            folder = self.session.joins or self.session.run
+            threading.Thread(target=note_worker_wait, args=(folder, text), daemon=True).start()
 
 
 def _closed_error(method: str) -> StepError:
