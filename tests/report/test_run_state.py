@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from report_runs import T0, end, event, make_run, start, step
 
-from trainingkit.core import command_state
+from trainingkit.core import command_state, outcome
 from trainingkit.core.command_state import CommandState, note_worker_wait
 from trainingkit.core.job_progress import JobProgress
 from trainingkit.core.records import writer_id
@@ -114,6 +114,14 @@ def test_failure_is_stored_and_shown_without_credentials(tmp_path, monkeypatch):
     assert shown(run).message.startswith("Rank 0 failed. ValueError: ")
     published = run.command_state.read_text() + render(read_run(run), live=True)
     assert [secret for secret in secrets if secret in published] == []
+
+
+def test_error_of_a_worker_without_a_launcher_is_shown_without_credentials(tmp_path):
+    token = "hf_" + "aB3" * 12
+    run = make_trained(tmp_path / "run", "recipe", time.time())
+    outcome.failed(0, 3, ValueError(f"The server refused {token}")).write(run)
+    assert "The server refused" in shown(run).failure
+    assert token not in render(read_run(run), live=True)
 
 
 @pytest.mark.parametrize("stage", ["waiting", "failed"])

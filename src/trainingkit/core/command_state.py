@@ -82,7 +82,7 @@ def note(stage: Stage, message: str = "") -> None:
         return
     _command.state = CommandState(stage, message, time.time())
     if stage == "failed":  # The error may quote a script's output, and the report shows it to anyone.
-        message = _mask_credentials(message)
+        message = mask_credentials(message)
     _write(_command.run.command_state, replace(_command.state, message=message))
 
 
@@ -96,7 +96,8 @@ def note_worker_wait(run: RunFolder, message: str, *, is_spare: bool = False) ->
     _write(run.worker_wait, WorkerWait(message, is_spare, time.time(), writer_id(run.root)))
 
 
-def _mask_credentials(text: str) -> str:
+def mask_credentials(text: str) -> str:
+    """Hide the tokens, invitations and values of secret variables that an error quotes."""
     from trainingkit.core.gate import Gate  # --help must not wait for its imports.
 
     return Gate().redact(text.encode(errors="replace")).decode(errors="replace")

@@ -13,7 +13,7 @@ from typing import Literal
 
 from trainingkit.core import outcome, run_index
 from trainingkit.core.bucket_state import BucketState
-from trainingkit.core.command_state import CommandState, WorkerWait
+from trainingkit.core.command_state import CommandState, WorkerWait, mask_credentials
 from trainingkit.core.records import writer_id
 from trainingkit.core.space_wait import describe_space_wait
 from trainingkit.report.hosts import last_own_step_s, own_departure
@@ -183,7 +183,7 @@ def _combine_outcomes(data: RunData, step: int) -> Finding:
         return Finding("finished")
     if verdict.status == "preempted":
         return Finding("stopped", verdict.message if verdict.advised else "")
-    return Finding("failed", verdict.message)
+    return Finding("failed", mask_credentials(verdict.message))
 
 
 def last_line(log: Path) -> str:
