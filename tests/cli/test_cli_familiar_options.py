@@ -32,6 +32,10 @@ def test_familiar_option_sets_its_key(name, key):
         assert str(table[section][field]) in (str(value), f"{value}.0")
 
 
+def test_value_that_ends_like_a_script_does_not_make_a_recipe_a_script():
+    assert load_finetune(["--output_dir", "mine.py", "--steps", "20"]).run.steps == 20
+
+
 def test_warmup_steps_replace_the_share_of_the_recipe():
     assert load_finetune(["--warmup_steps", "7"]).schedule.get("warmup_share") is None
 

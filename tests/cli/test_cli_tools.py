@@ -64,6 +64,8 @@ def test_eval_export_and_report_agree_with_training(command: Command, run: RunFo
     assert exported_loss(tmp_path / "model", run) == pytest.approx(during.metrics["loss"], rel=1e-6)
     again = command("export", run.root, tmp_path / "model")
     assert again.code == 2 and "The output folder is not empty" in again.stderr
+    onto_file = command("export", run.root, tmp_path / "model/config.json")
+    assert onto_file.code == 2 and "existing file" in onto_file.stderr and "remove" not in onto_file.stderr
 
     page = command("report", run.root, "--output", tmp_path / "page.html")
     assert page.stdout == f"The page is {tmp_path / 'page.html'}\n"

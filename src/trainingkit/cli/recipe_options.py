@@ -66,9 +66,9 @@ def _names_script(words: Sequence[str]) -> bool:
     """Return whether the arguments of `train` name a script, a module or an installed command."""
     from trainingkit.launch.workers.program import MODULE_OPTION, is_program
 
-    if {"--", "--module", MODULE_OPTION}.intersection(words) or any(word.endswith(".py") for word in words):
+    if {"--", "--module", MODULE_OPTION}.intersection(words):
         return True
-    if not words or not is_program(words[0]):
+    if not words or not (any(word.endswith(".py") for word in words) or is_program(words[0])):
         return False
     from trainingkit.config.recipe import bundled_recipes
 

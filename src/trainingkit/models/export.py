@@ -48,7 +48,10 @@ def output_folder(folder: Path) -> Generator[Path]:
     """
     try:
         existed = folder.exists()
-        if existed and (not folder.is_dir() or any(folder.iterdir())):
+        if existed and not folder.is_dir():
+            advice = "Choose a new or empty folder."
+            raise ModelError("The output is an existing file.", field="--output", found=str(folder), next_step=advice)
+        if existed and any(folder.iterdir()):
             raise ModelError(
                 "The output folder is not empty.",
                 field="--output",

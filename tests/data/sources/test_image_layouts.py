@@ -147,6 +147,15 @@ def follow_advice():
     return ImagesData(**{"path": ".", key: value}).open()
 
 
+def test_a_label_table_beside_the_folder_gets_the_path_that_works():
+    write_images("set/images/{n}.png", TRAIN)
+    write("set/labels.csv", "file,label\n" + "".join(f"{n}.png,{NAMES[n % 3]}\n" for n in TRAIN))
+    with pytest.raises(DataError, match="No training image has a class") as caught:
+        ImagesData(path="set/images").open()
+    _, path = shlex.split(caught.value.next_step.rpartition(": ")[2])
+    assert set.union(*read(ImagesData(path=path).open())) == set(TRAIN)
+
+
 def unlabeled_validation():
     write_images("my set/train/{name}/{n}.png", TRAIN)
     write_images("my set/val/images/{n}.png", VALIDATION)

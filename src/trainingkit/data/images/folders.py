@@ -269,8 +269,11 @@ def _check_splits(folder: Path, train: list[LabeledImage], validation: list[Labe
             advice += (
                 f" To hold out a part of the training images instead, use: --data {shlex.quote(str(train_folder))}"
             )
+    elif not train and (table := min(folder.parent.glob("*.csv"), default=None)):
+        advice += f"\nIf {table.name} beside this folder has the labels, use: --data {shlex.quote(str(folder.parent))}"
+    problem = "The training and validation split must have images of the same classes."
     raise DataError(
-        "The training and validation split must have images of the same classes.",
+        problem if train else "No training image has a class.",
         field="data.path",
         found=f"{f'classes {format_names(unknown, 5)} only in validation' if unknown else counts} in {folder}",
         expected="labeled images for training and for validation",
