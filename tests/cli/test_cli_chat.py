@@ -142,8 +142,8 @@ def test_chat_distinguishes_a_waiting_run_from_a_wrong_folder(command, tmp_path)
     run.create()
     HostRecord(launch_id="first").write(run)
     with run.locked(shared=True):
-        assert "waiting for its hosts" in command("watch", run.root).stderr
-    assert "not a run folder" in command("watch", run.root).stderr
+        assert "waiting for its hosts" in command("chat", run.root).stderr
+    assert "not a run folder" in command("chat", run.root).stderr
 
 
 def test_hint_after_training_suggests_the_chat_command(folder):

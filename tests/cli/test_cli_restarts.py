@@ -15,7 +15,7 @@ from trainingkit.config.recipe import read_recipe
 from trainingkit.core import decisions
 from trainingkit.core.outcome import Outcome
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch.workers.supervisor import judge_launch
+from trainingkit.launch.workers.ending import judge_launch
 
 BATCH = 2
 

@@ -19,6 +19,7 @@ from trainingkit.cluster import devices
 from trainingkit.cluster.rank import Place
 from trainingkit.cluster.rendezvous import find_ranks
 from trainingkit.config.recipe import load_recipe
+from trainingkit.core.datainfo import DataInfo
 from trainingkit.core.errors import ConfigError
 from trainingkit.launch.start import load_for_host
 from trainingkit.launch.workers.worker_count import fit_workers_to_devices, load_for_devices, note_idle_devices
@@ -159,7 +160,7 @@ def test_host_memory_check_counts_only_tensors_on_the_host(
     """Two workers train 1.1 billion parameters from scratch, and each first builds 4.4 GB on the host if eager."""
     sizes = ["model.layers=1", "model.hidden=8192", "model.feed_forward=33600", "model.init=eager"]
     recipe = load_recipe("default", [*sizes, "sync.codec=none", *setting.split()])
-    info: Any = SimpleNamespace(task="language", vocab_size=256, seq_len=64, variable_length=False)
+    info = DataInfo("text", "language", "", "", 10, 10, vocab_size=256, seq_len=64)
     monkeypatch.setattr(check, "available_memory", lambda: free_gb * 10**9)
     monkeypatch.setattr(check, "find_cuda", lambda: SimpleNamespace(count=len(cards)))
     monkeypatch.setattr(check, "gpu_memory", lambda _index: 80 * 10**9)

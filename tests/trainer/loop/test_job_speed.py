@@ -29,7 +29,7 @@ def test_the_speedup_compares_with_the_fastest_host(monkeypatch, workers, before
     now_s = 0.0
     monkeypatch.setattr("time.monotonic", lambda: now_s)
     printed = []
-    events: Any = SimpleNamespace(notify=lambda _event, text: printed.append(text))
+    events: Any = SimpleNamespace(notify=lambda _event, text, _detail: printed.append(text))
     sync: Any = SimpleNamespace(current_level=Level(PLAIN), policy=None)
     hosts = [(key, name) for key, name, _ in workers]
     ranks = [SpeedNotices(hosts, rank, events, JobClock()) for rank in range(len(workers))]
@@ -51,7 +51,7 @@ def test_the_speedup_compares_with_the_fastest_host(monkeypatch, workers, before
 def test_the_time_after_the_fastest_host_has_left_lowers_the_speedup(monkeypatch):
     monkeypatch.setattr("time.monotonic", lambda: 0.0)
     printed = []
-    events: Any = SimpleNamespace(notify=lambda _event, text: printed.append(text))
+    events: Any = SimpleNamespace(notify=lambda _event, text, _detail: printed.append(text))
     sync: Any = SimpleNamespace(current_level=Level(PLAIN), policy=None)
     clock = JobClock()
     notices = SpeedNotices([("1", "a"), ("2", "b")], 0, events, clock)

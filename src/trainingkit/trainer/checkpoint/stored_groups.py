@@ -74,8 +74,9 @@ class StoredGroups:
         for group in self._own_groups:
             algorithm = group.get("algorithm")
             group.update(upgrade_group(groups, group["params"], algorithm))
-            for parameter in filter(state.__contains__, group["params"]):
-                state[parameter] = upgrade_parameter_state(state[parameter], algorithm)
+            for parameter in group["params"]:
+                if parameter in state:
+                    state[parameter] = upgrade_parameter_state(state[parameter], algorithm)
         groups[:] = self._own_groups
         self._own_groups = []
         if isinstance(self._rate, RecipeSchedule):
