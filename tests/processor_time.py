@@ -33,7 +33,7 @@ def spent_s() -> float:
             ticks += sum(map(int, (folder / "stat").read_text().rpartition(")")[2].split()[11:15]))
             for children in folder.glob("task/*/children"):
                 left += map(int, children.read_text().split())
-        except (FileNotFoundError, ProcessLookupError):  # it ended just now
+        except FileNotFoundError, ProcessLookupError:  # it ended just now
             continue
     return ticks / _TICK
 

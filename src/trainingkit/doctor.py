@@ -209,7 +209,7 @@ def _find_gpus() -> tuple[list[str], str]:
 def _resolve_host_name(name: str) -> str:
     try:
         return socket.gethostbyname(name)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return ""
 
 

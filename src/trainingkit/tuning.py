@@ -427,7 +427,7 @@ class ChoiceCache:
         row = self._read().get(_hash_key(about))
         try:
             return Winner.from_table(row["winner"]) if row is not None else None
-        except (LookupError, TypeError, ValueError, AttributeError):
+        except LookupError, TypeError, ValueError, AttributeError:
             return None
 
     def keep(self, about: Mapping[str, str], winner: Winner) -> None:

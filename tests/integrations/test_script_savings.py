@@ -46,7 +46,7 @@ def tokens(lengths, *, left=False):
     labels = ids.masked_fill(~mask | (torch.arange(max(lengths)) == 0), -100)
     batch = {"input_ids": ids * mask, "attention_mask": mask.long(), "labels": labels}
     shifts = [-length * left for length in lengths]
-    return {name: torch.stack(list(map(torch.roll, rows, shifts))) for name, rows in batch.items()}
+    return {name: torch.stack(list(map(torch.roll, rows, shifts, strict=False))) for name, rows in batch.items()}
 
 
 def prepare(trainer):

@@ -113,7 +113,9 @@ def test_attention_matches_pytorch_within_each_sample(heads, key_heads, dim, sca
         return scaled_dot_product_attention(query, key, value, mask, scale=scale, enable_gqa=True).transpose(0, 1)
 
     def attend(query, key, value):
-        return torch.cat(list(map(attend_to_sample, query.split(queries), key.split(lengths), value.split(lengths))))
+        return torch.cat(
+            list(map(attend_to_sample, query.split(queries), key.split(lengths), value.split(lengths), strict=False))
+        )
 
     arguments = query, key, value, layers.attention_spans(np.array(queries), np.array(lengths)), scale
     actual = layers.causal_attention(*arguments), *layers.causal_attention_backward(upstream, *arguments)
@@ -158,7 +160,7 @@ def test_kernels_with_scratch_memory_give_the_bits_of_one_thread():
 
     actual = run()
     torch.set_num_threads(1)
-    assert all(map(torch.equal, actual, run()))
+    assert all(map(torch.equal, actual, run(), strict=False))
 
 
 def test_softmax_of_bf16_logits_is_that_of_fp64_after_rounding():

@@ -33,7 +33,7 @@ def test_the_cpu_kernel_matches_the_reference_bitwise_on_strided_rows(dtype, cod
     x = (torch.randn(4, 700) * torch.tensor([[0], [1e-35], [1], [1e30]])).to(dtype)[:, 3:643]
     factors, expected = torch.randn(640), (torch.empty(4, 640, dtype=code_dtype), torch.empty(4, 1))
     reference.quantize(x, factors, 127, *expected)
-    assert all(map(torch.equal, quantize_rotated(x, factors, dtype=code_dtype), expected))
+    assert all(map(torch.equal, quantize_rotated(x, factors, dtype=code_dtype), expected, strict=False))
 
 
 def test_nan_and_inf_reach_the_scale_of_their_row():

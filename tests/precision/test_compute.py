@@ -35,8 +35,8 @@ def test_force_fp32_gives_fp32_gradients(kind: str) -> None:
     compute = ComputePrecision(kind, CPU, model)
     with compute.force_fp32():
         found = compute_gradients(model, compute.forward())
-    assert all(map(torch.equal, found, expected))
-    assert not all(map(torch.equal, compute_gradients(model, compute.forward()), expected))
+    assert all(map(torch.equal, found, expected, strict=False))
+    assert not all(map(torch.equal, compute_gradients(model, compute.forward()), expected, strict=False))
 
 
 def test_force_fp32_upcasts_bf16_weights_and_fills_their_gradients() -> None:

@@ -57,7 +57,7 @@ def test_int8_forward_and_backward_are_accurate_despite_an_outlier_channel(outpu
     expected = layer(x), upstream @ layer.weight
     calibrate_int8_layer(layer.to(device), lambda: layer(sample.to(device)).square().sum())
     output = layer(x.to(device)).cpu()
-    forward, backward = map(relative_error, (output, *torch.autograd.grad(output, x, upstream)), expected)
+    forward, backward = map(relative_error, (output, *torch.autograd.grad(output, x, upstream)), expected, strict=False)
     assert 1e-3 < forward < 0.04
     assert 1e-3 < backward < 0.04 if outputs == 75 else backward < 1e-4, "the gradient of logits is not rounded"
     assert relative_error(layer.eval()(x.to(device)).cpu(), expected[0]) < 1e-5
@@ -105,7 +105,7 @@ def test_adapters_added_in_the_int8_matmul_match_peft(monkeypatch, lacks_vnni, t
     expected = output_and_gradients([layer(x) for layer in model.values()])
     with mock.patch.multiple(Int8Matmul, forward=None, backward=None):
         actual = output_and_gradients(fused_linear([operands_of(layer) for layer in model.values()], x))
-    assert max(map(relative_error, actual, expected)) < 1e-5
+    assert max(map(relative_error, actual, expected, strict=False)) < 1e-5
 
 
 def test_the_estimated_loss_increase_matches_the_kl_divergence():

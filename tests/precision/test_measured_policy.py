@@ -144,7 +144,7 @@ def test_auto_precision_handles_checkpointed_frozen_and_shared_layers(reentrant:
         twins.append([parameter.grad for parameter in layers.parameters() if parameter.requires_grad])
         compute.after_step(1.0, committed=True)
     assert set(compute.formats().values()) == {"fp8"}
-    assert all(map(torch.equal, *twins))
+    assert all(map(torch.equal, *twins, strict=False))
 
 
 def test_model_without_linear_layers_gets_no_formats() -> None:

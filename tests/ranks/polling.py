@@ -5,12 +5,9 @@ from __future__ import annotations
 import threading
 import time
 from collections.abc import Callable
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def until(condition: Callable[[], T], *, deadline_s: float, what: str, every_s: float = 0.01) -> T:
+def until[T](condition: Callable[[], T], *, deadline_s: float, what: str, every_s: float = 0.01) -> T:
     """Poll `condition` until it returns a truthy value, and return that value.
 
     Raises:

@@ -181,7 +181,7 @@ class _Run:
         del self._open[connection]
         try:
             kind, *rest = connection.recv()
-        except (EOFError, ConnectionResetError):
+        except EOFError, ConnectionResetError:
             self._note_death(rank)
             return
         if kind == "ok":

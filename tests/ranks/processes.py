@@ -132,7 +132,7 @@ class Worker:
         """Wait until the worker has cleaned up after its last job. Return False if it died or hangs instead."""
         try:
             return self.connection.poll(TEARDOWN_S) and self.connection.recv() == "idle"
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return False
 
     def said(self) -> str:

@@ -302,7 +302,7 @@ def _find_leftover_pids(folder: Path) -> list[int]:
         try:
             if process.environ().get(MARKER) == str(folder):
                 left.append(process.pid)
-        except (psutil.Error, OSError):
+        except psutil.Error, OSError:
             continue
     return left
 

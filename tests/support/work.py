@@ -5,19 +5,16 @@ from __future__ import annotations
 import cProfile
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def count_calls(function: Callable[[], T]) -> tuple[T, int]:
+def count_calls[T](function: Callable[[], T]) -> tuple[T, int]:
     """Return the result of `function()` and the number of Python and built-in calls that it made on this thread."""
     with cProfile.Profile(subcalls=False) as profile:
         result = function()
     return result, sum(entry.callcount for entry in profile.getstats())
 
 
-def count_bytes_read(function: Callable[[], T]) -> tuple[T, int]:
+def count_bytes_read[T](function: Callable[[], T]) -> tuple[T, int]:
     """Return the result of `function()` and the bytes that this thread read meanwhile, as counted by the kernel."""
 
     def total() -> int:

@@ -96,7 +96,7 @@ def _table(statuses: list[RunStatus], *, summarize: bool) -> list[str]:
 
 def _align(rows: list[tuple[str, ...]]) -> list[str]:
     widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
-    return ["  ".join(map(str.ljust, row, widths)).rstrip() for row in rows]
+    return ["  ".join(map(str.ljust, row, widths, strict=False)).rstrip() for row in rows]
 
 
 def _hosts(status: RunStatus) -> list[str]:

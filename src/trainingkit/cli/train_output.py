@@ -150,7 +150,7 @@ def comparison_lines(run: RunFolder, step: int) -> list[str]:
     """Quote the first prompt of the report, with the answers before training and after `step`, each on one line."""
     try:
         answers = Answers.read(run.answers)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return []
     if not answers.rows or answers.step != step:  # They may be those of an earlier, shorter run.
         return []

@@ -8,7 +8,7 @@ import json
 import queue
 import socket
 import threading
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from pydantic import TypeAdapter, ValidationError
 
@@ -19,8 +19,6 @@ CLOSED = "closed"
 """The kind of a channel's last message: the peer disconnected, or sent something that is not a message."""
 _KEEPALIVE = {"TCP_KEEPIDLE": 60, "TCP_KEEPINTVL": 30, "TCP_KEEPCNT": 30}
 """Keeps idle connections open through NAT, and drops a peer that has been silent for 16 minutes."""
-
-T = TypeVar("T")
 
 
 class Message(NamedTuple):
@@ -92,7 +90,7 @@ def _adapter(schema: Any) -> TypeAdapter[Any]:
     return TypeAdapter(schema)
 
 
-def parse_body(schema: type[T], body: Any) -> T:
+def parse_body[T](schema: type[T], body: Any) -> T:
     """Convert a message body to `schema`, or raise `ClusterError`."""
     try:
         return _adapter(schema).validate_python(body)

@@ -10,13 +10,12 @@ import contextlib
 import functools
 import threading
 from collections.abc import Callable
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 import torch
 
 from trainingkit.compat.tensors import default_device_is_set
 
-Function = TypeVar("Function", bound=Callable[..., Any])
 _CPU = torch.device("cpu")
 _UNCHANGED = contextlib.nullcontext()
 
@@ -50,7 +49,7 @@ class cpu_default_device:
         if self._stack is not None:
             self._stack.__exit__(*error)
 
-    def __call__(self, function: Function) -> Function:
+    def __call__[Function: Callable[..., Any]](self, function: Function) -> Function:
         """Wrap a function so that it runs in this context."""
 
         @functools.wraps(function)

@@ -139,7 +139,7 @@ def private_subnet_address(host: str) -> str | None:
     """Return this host's address in the private subnet that also contains `host`, or None if they share none."""
     try:
         found = socket.getaddrinfo(host, None, type=socket.SOCK_STREAM)
-    except (OSError, UnicodeError):
+    except OSError, UnicodeError:
         return None
     others = [ipaddress.ip_address(address[0]) for *_, address in found]
     active = {each for addresses in _interfaces().values() for each in addresses}

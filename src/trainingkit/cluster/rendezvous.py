@@ -211,7 +211,7 @@ def is_first_on_host(place: Place, what: str) -> bool | None:
             connect(address, timeout_s=CLAIM_TIMEOUT_S).close()
         store = PrefixStore(f"trainingkit/{place.attempt}", connect_store(address, timeout_s=CLAIM_TIMEOUT_S))
         return store.add(f"first/{host_key()}/{what}", 1) == 1
-    except (RuntimeError, OSError):
+    except RuntimeError, OSError:
         return None
 
 

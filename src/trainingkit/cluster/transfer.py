@@ -246,7 +246,7 @@ class RankStream(_Transfer):
                     receive(_ChunkReader(chunks))
                 for _ in chunks:
                     pass
-            except (PeerLost, _StreamEnded):
+            except PeerLost, _StreamEnded:
                 raise
             except Exception:
                 if not self._has_ended:  # Closing a file can raise an error that replaces `_StreamEnded`.

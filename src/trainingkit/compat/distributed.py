@@ -143,7 +143,7 @@ def gloo_backend(group: ProcessGroup) -> Any:
     """Return the Gloo backend for a group's CPU tensors, or None if it has another one, a wrapped one or none."""
     try:
         backend = group._get_backend(torch.device("cpu"))
-    except (AttributeError, RuntimeError):
+    except AttributeError, RuntimeError:
         return None
     return backend if isinstance(backend, ProcessGroupGloo) else None
 

@@ -180,7 +180,7 @@ def input_exists(path: Path) -> bool:
         return True
     try:
         return any(Path(path.anchor).glob(str(path.relative_to(path.anchor))))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
 
 

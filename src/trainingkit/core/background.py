@@ -5,12 +5,9 @@ from __future__ import annotations
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
-def in_background(call: Callable[[], T], *, name: str) -> Future[T]:
+def in_background[T](call: Callable[[], T], *, name: str) -> Future[T]:
     """Start `call` on a daemon thread. Unlike an executor's thread, it does not delay the exit of the process."""
     future: Future[T] = Future()
 

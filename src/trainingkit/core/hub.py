@@ -286,7 +286,7 @@ def _cached_listing(name: str | Path, folder: Path, repo_type: str = "model") ->
             return list(huggingface_hub.get_cached_repo_tree(str(name), repo_type=repo_type, revision=folder.name))
     try:
         return [_ListedFile(*each) for each in json.loads(_listing_path(folder).read_bytes())]
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return []
 
 
@@ -321,7 +321,7 @@ class _Request:
         required = replace(self, files=[pattern for pattern in self.files if pattern != _VIDEO_PROCESSOR])
         try:
             folder = required.download(local_files_only=True)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return None
         files = matching_files(folder, [f"**/{pattern}" for pattern in self.files])
         lacks_weights = WEIGHT_FILES[0] in self.files and not matching_files(folder, WEIGHT_FILES[:1])
@@ -342,7 +342,7 @@ class _Request:
         try:
             names = set(json.loads((folder / "model.safetensors.index.json").read_bytes())["weight_map"].values())
             return sorted(name for name in names if name.endswith(".safetensors") and not (folder / name).is_file())
-        except (OSError, ValueError, KeyError, TypeError, AttributeError):  # Loading reports a damaged index.
+        except OSError, ValueError, KeyError, TypeError, AttributeError:  # Loading reports a damaged index.
             return []
 
     def download(self, *, local_files_only: bool = False) -> Path:

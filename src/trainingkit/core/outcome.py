@@ -157,7 +157,7 @@ def read_own(run: RunFolder, rank: int) -> Outcome | None:
 def _read_file(path: Path) -> Outcome | None:
     try:
         return Outcome(**json.loads(path.read_text(encoding="utf-8")))
-    except (ValueError, TypeError, OSError):
+    except ValueError, TypeError, OSError:
         return None
 
 

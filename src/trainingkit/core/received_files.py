@@ -98,7 +98,7 @@ def _read_mode(root: Path, name: str) -> int:
         path += f"/{part}"
         try:
             mode = os.lstat(path).st_mode
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return 0
         if stat.S_ISLNK(mode):
             break

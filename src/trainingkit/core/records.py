@@ -197,7 +197,7 @@ def parse_record(line: bytes) -> Record | None:
         if not row.keys() <= _FIELDS[kind]:
             row = {name: value for name, value in row.items() if name in _FIELDS[kind]}
         record = kind(**row)
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         return None
     return record if isinstance(record.attempt, int) else None
 

@@ -9,17 +9,15 @@ from __future__ import annotations
 import importlib
 import pkgutil
 from collections.abc import Callable, Sequence
-from typing import Generic, TypeVar, cast
+from typing import cast
 
 from trainingkit.core.choices import match_choice, nearest
 from trainingkit.core.errors import ConfigError
 
-T = TypeVar("T")
-Entry = TypeVar("Entry")
 _USER_ENTRIES: list[str] = []
 
 
-class Registry(Generic[T]):
+class Registry[T]:
     """Maps names to the entries of one kind.
 
     Args:
@@ -33,7 +31,7 @@ class Registry(Generic[T]):
         self._entries: dict[str, T] = {}
         self._scanned = False
 
-    def register(self, name: str) -> Callable[[Entry], Entry]:
+    def register[Entry](self, name: str) -> Callable[[Entry], Entry]:
         """Return a decorator that registers an object under the unique name `name`."""
 
         def decorator(entry: Entry) -> Entry:

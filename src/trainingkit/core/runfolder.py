@@ -299,7 +299,7 @@ def list_ranks(folder: Path, suffix: str) -> list[int]:
     pattern = re.compile(rf"rank-(0|[1-9][0-9]*){re.escape(suffix)}")
     try:
         names = os.listdir(folder)  # noqa: PTH208  Thousands of `Path` objects would take longer.
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return []
     return sorted(int(match[1]) for match in map(pattern.fullmatch, names) if match)
 

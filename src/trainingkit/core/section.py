@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from types import NoneType, UnionType
-from typing import Any, TypeVar, Union, get_args, get_origin
+from typing import Any, Union, get_args, get_origin
 
 from pydantic import BaseModel, ConfigDict, ValidationError, model_validator
 
@@ -34,11 +34,10 @@ class Section(BaseModel):
         return {k: coerce(v, fields[k].annotation, name=k) if k in fields else v for k, v in values.items()}
 
 
-S = TypeVar("S", bound=BaseModel)
 _DOCS_HINT = "docs/reference/recipes.md lists every setting."
 
 
-def check(section: type[S], values: Mapping[str, Any], *, field: str = "", options: bool = False) -> S:
+def check[S: BaseModel](section: type[S], values: Mapping[str, Any], *, field: str = "", options: bool = False) -> S:
     """Validate `values` as `section`.
 
     Args:

@@ -8,11 +8,10 @@ import time
 from collections.abc import Callable, Iterable, Iterator
 from contextvars import ContextVar
 from dataclasses import dataclass
-from typing import Any, TypeVar
+from typing import Any
 
 _SHOWS_PROGRESS = ContextVar("shows_progress", default=True)
 PROGRESS_EVERY_S = 3.0
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -49,7 +48,7 @@ def without_progress() -> Iterator[None]:
         _SHOWS_PROGRESS.reset(token)
 
 
-def with_progress(items: Iterable[T], describe: Callable[[int], str], *, label: str = "Tokenizing") -> Iterator[T]:
+def with_progress[T](items: Iterable[T], describe: Callable[[int], str], *, label: str = "Tokenizing") -> Iterator[T]:
     """Yield the items, and print `describe(items done)` to stderr every few seconds."""
     in_place, shown = sys.stderr.isatty(), False
     due_s = time.monotonic() + PROGRESS_EVERY_S

@@ -89,5 +89,5 @@ def read(path: Path) -> Timeline | None:
         )
         numbers = {name: {str(k): int(v) for k, v in facts[name].items()} for name in ("place", "memory")}
         return Timeline(int(rank), str(facts["host"]), int(facts["step"]), spans, **numbers)
-    except (OSError, ValueError, KeyError, TypeError, AttributeError, IndexError, RecursionError):
+    except OSError, ValueError, KeyError, TypeError, AttributeError, IndexError, RecursionError:
         return None

@@ -280,7 +280,7 @@ def parse_value(raw: str) -> Any:
     """Parse a TOML value, falling back to the string itself. Numbers remember their spelling for `coerce`."""
     try:
         table = _parse(f"value = {raw}")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return raw
     value = table["value"] if len(table) == 1 else raw
     if type(value) is int:

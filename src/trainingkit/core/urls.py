@@ -114,7 +114,7 @@ def storage_errors(url: str, *, field: str) -> Iterator[None]:
     """Convert the failure of a request into a `StorageError`. Providers raise many classes besides OSError."""
     try:
         yield
-    except (ConfigError, StorageError):
+    except ConfigError, StorageError:
         raise
     except Exception as error:
         if isinstance(error, PermissionError) or "Credential" in type(error).__name__:

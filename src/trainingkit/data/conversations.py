@@ -392,13 +392,13 @@ def decode_cell(value: Any, *, anything: bool = False) -> Any:
         return value
     try:
         return json.loads(value)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         if len(value) > MAX_REPR_CHARS:
             return value
     try:
         with warnings.catch_warnings(action="ignore"):  # Ordinary text may contain invalid escape sequences.
             return _eval_literal(ast.parse(_ARRAY_GAP.sub(",", value.strip()), mode="eval").body)
-    except (ValueError, SyntaxError, TypeError, RecursionError, MemoryError):
+    except ValueError, SyntaxError, TypeError, RecursionError, MemoryError:
         return value
 
 

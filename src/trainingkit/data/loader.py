@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Sequence
-from typing import Any, Literal, TypeVar
+from typing import Any, Literal
 
 import numpy as np
 
@@ -19,7 +19,6 @@ from trainingkit.data.contract import Source
 from trainingkit.data.mixture import sample_order
 from trainingkit.data.prefetch import Prefetcher
 
-T = TypeVar("T")
 SOURCES = "sources"
 """The key of the sources' places in a loader's state."""
 EARLIER_SOURCES = "earlier_sources"
@@ -228,7 +227,7 @@ class Loader:
 
         return self._prefetch(fetch, self.depth)
 
-    def _prefetch(self, fetch: Callable[[int, Divide], T], depth: int) -> Prefetcher[T]:
+    def _prefetch[T](self, fetch: Callable[[int, Divide], T], depth: int) -> Prefetcher[T]:
         """Start the readers. `fetch` must not reference the loader, which can thus be garbage-collected."""
         if self._most_readers > 1:  # The others need a next batch while one of them collates.
             depth = max(depth, min(self.depth, 2))

@@ -183,7 +183,7 @@ class Mixture:
     def sample_order(self, seed: int) -> MixtureOrder:
         """Return the order in which training reads the samples."""
         seeds = (seed + number * _SEED_STRIDE for number in range(len(self.sources)))
-        return MixtureOrder(self, seed, tuple(map(_source_order, self.sources, seeds)))
+        return MixtureOrder(self, seed, tuple(map(_source_order, self.sources, seeds, strict=False)))
 
 
 @dataclass(frozen=True)

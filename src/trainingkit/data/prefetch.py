@@ -14,11 +14,10 @@ import weakref
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from trainingkit.data.batch import Divide, read_in_turn
 
-T = TypeVar("T")
 MAX_CLOSING_S = 5.0
 """A thread may wait for a remote shard through an outage, which must not keep a stopping run from saving."""
 WAIT_PER_READER_S = 0.02
@@ -51,7 +50,7 @@ class _Job:
 
 
 @dataclass
-class _PrefetchState(Generic[T]):
+class _PrefetchState[T]:
     """State shared with the readers, kept apart from the Prefetcher so that it can be garbage-collected."""
 
     fetch: Callable[[int, Divide], T]
@@ -71,7 +70,7 @@ class _PrefetchState(Generic[T]):
         return next((job for _, job in sorted(self.jobs.items()) if job.has_work), None)
 
 
-class Prefetcher(Generic[T]):
+class Prefetcher[T]:
     """Delivers fetch(0, divide), fetch(1, divide), ... in order, computing them ahead of time in background threads.
 
     Args:
@@ -139,18 +138,18 @@ class Prefetcher(Generic[T]):
         self.threads.append(thread)
 
 
-def _stop_prefetching(shared: _PrefetchState[T]) -> None:
+def _stop_prefetching[T](shared: _PrefetchState[T]) -> None:
     with shared.changed:
         shared.stopped = True
         shared.changed.notify_all()
 
 
-def _prefetch_loop(shared: _PrefetchState[T]) -> None:
+def _prefetch_loop[T](shared: _PrefetchState[T]) -> None:
     while _take_turn(shared):
         pass
 
 
-def _take_turn(shared: _PrefetchState[T]) -> bool:
+def _take_turn[T](shared: _PrefetchState[T]) -> bool:
     """Help with an item that has been started, or else fetch the next one. Return False once stopped."""
     with shared.changed:
         shared.changed.wait_for(
@@ -169,7 +168,7 @@ def _take_turn(shared: _PrefetchState[T]) -> bool:
     return True
 
 
-def _fetch_one(shared: _PrefetchState[T], number: int) -> None:
+def _fetch_one[T](shared: _PrefetchState[T], number: int) -> None:
     """Compute one item and store the result or the exception for `next_item`."""
     try:
         item = shared.fetch(number, partial(_divide, shared, number))
@@ -183,7 +182,7 @@ def _fetch_one(shared: _PrefetchState[T], number: int) -> None:
         shared.changed.notify_all()
 
 
-def _divide(shared: _PrefetchState[T], number: int, read: Callable[[int], Any], count: int) -> list[Any]:
+def _divide[T](shared: _PrefetchState[T], number: int, read: Callable[[int], Any], count: int) -> list[Any]:
     """Return `read(0)`, ..., `read(count - 1)` for item `number`, or raise the error of the first that fails."""
     job = _Job(read, count)
     with shared.changed:
@@ -200,7 +199,7 @@ def _divide(shared: _PrefetchState[T], number: int, read: Callable[[int], Any], 
     return [job.results[place] for place in range(count)]
 
 
-def _work_on(shared: _PrefetchState[T], job: _Job) -> None:
+def _work_on[T](shared: _PrefetchState[T], job: _Job) -> None:
     """Make the job's calls that no other reader has started."""
     while True:
         with shared.changed:

@@ -19,7 +19,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextvars import ContextVar
 from dataclasses import replace
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import filelock
 
@@ -37,7 +37,6 @@ MAX_PAUSE_S = 30.0
 PARALLEL_DOWNLOADS = 16
 FIELD = "data.path"
 
-T = TypeVar("T")
 _DISK_ERRORS = (errno.ENOSPC, errno.EDQUOT, errno.EROFS)
 _LISTINGS: ContextVar[dict[str, list[DataFile]] | None] = ContextVar("listings", default=None)
 
@@ -217,7 +216,7 @@ def _local_state(file: DataFile) -> RemoteFile:
     return RemoteFile(status.st_size, str(status.st_mtime_ns))
 
 
-def _request(file: DataFile, read: Callable[[Any, str], T]) -> T:
+def _request[T](file: DataFile, read: Callable[[Any, str], T]) -> T:
     """Call `read(storage, key)` until it succeeds, and check afterward that it has read the listed version."""
     deadline = time.monotonic() + MAX_OUTAGE_S
     pause_s = FIRST_PAUSE_S
@@ -237,7 +236,7 @@ def _request(file: DataFile, read: Callable[[Any, str], T]) -> T:
         pause_s = min(2 * pause_s, MAX_PAUSE_S)
 
 
-def _request_once(file: DataFile, read: Callable[[Any, str], T]) -> T:
+def _request_once[T](file: DataFile, read: Callable[[Any, str], T]) -> T:
     storage, key = open_url(file.path, field=FIELD)
     try:
         with storage_errors(location(file), field=FIELD):

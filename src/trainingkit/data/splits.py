@@ -10,15 +10,12 @@ from __future__ import annotations
 import hashlib
 import re
 from collections.abc import Iterable, Sequence
-from typing import TypeVar
 
 import numpy as np
 
 from trainingkit.core.datainfo import UNUSED_TEST_SPLIT
 from trainingkit.core.units import format_names
 from trainingkit.data.order import SampleOrder
-
-T = TypeVar("T")
 
 MIN_FILES_TO_SPLIT = 20
 """A corpus with at least this many files is split by file. Otherwise, its files are cut."""
@@ -48,7 +45,7 @@ def hold_out_by_name(names: Sequence[str], share: float) -> list[bool]:
     return held_out
 
 
-def split_by_name(items: Sequence[T], names: Sequence[str], share: float) -> tuple[list[T], list[T]]:
+def split_by_name[T](items: Sequence[T], names: Sequence[str], share: float) -> tuple[list[T], list[T]]:
     """Split `items` into training and validation lists by the hashes of their `names`, preserving order."""
     pairs = list(zip(items, hold_out_by_name(names, share), strict=True))
     return [item for item, held_out in pairs if not held_out], [item for item, held_out in pairs if held_out]

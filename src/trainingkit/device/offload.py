@@ -18,14 +18,11 @@ import threading
 from collections import deque
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
-from typing import TypeVar
 
 import torch
 from torch import Tensor
 
 from trainingkit.device.streams import Event, is_gpu, pinned_buffer
-
-T = TypeVar("T")
 
 BUFFER_BYTES = 4 << 20
 POOL_PAIRS = 4
@@ -205,7 +202,7 @@ class Workspace:
         self.store(values, stored)
 
 
-def clip_spans(spans: Iterable[tuple[slice, T]], window: slice) -> list[tuple[slice, T]]:
+def clip_spans[T](spans: Iterable[tuple[slice, T]], window: slice) -> list[tuple[slice, T]]:
     """Return the parts of some labeled ranges that lie in a window, with positions in that window."""
     clipped = []
     for span, label in spans:

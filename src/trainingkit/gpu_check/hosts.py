@@ -10,15 +10,12 @@ import sys
 import time
 from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 import psutil
 
 from trainingkit.cluster.tunnel.invitation import INVITATION_VARIABLE
 from trainingkit.core import exitcodes
 from trainingkit.gpu_check.report import OUTPUT_LINES, CheckResult
-
-T = TypeVar("T")
 
 INVITATION = re.compile(r"trainingkit join (\w+://\S+)\s")
 POLL_S = 0.05
@@ -99,7 +96,7 @@ def run_hosts(
     """
     deadline_s = time.monotonic() + limit_s
 
-    def wait_for(condition: Callable[[], T | None]) -> T:
+    def wait_for[T](condition: Callable[[], T | None]) -> T:
         while not (value := condition()):
             for host in hosts:
                 if host.exit_code not in (None, exit_code):

@@ -13,7 +13,7 @@ import functools
 import threading
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
+from typing import TYPE_CHECKING, Any, Literal
 
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
@@ -26,7 +26,6 @@ _lock = threading.Lock()
 _seen: set[str] = set()
 _pending: list[str] = []
 
-K = TypeVar("K")
 REFERENCE = "torch"
 PROBED_ELEMENTS = 4 * 1024 + 80
 """An odd number of tiles and a partial block. Like most parameter sizes it is a multiple of 16, for which Triton
@@ -50,7 +49,7 @@ class KernelCheck:
     detail: str = ""
 
 
-class SelfCheck(Generic[K]):
+class SelfCheck[K]:
     """Checks the implementations of one operation on one device, and remembers the results.
 
     Args:

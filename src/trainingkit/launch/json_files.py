@@ -6,13 +6,11 @@ import contextlib
 import json
 from dataclasses import asdict
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from trainingkit.cluster.channel import parse_body
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.files import open_atomic
-
-T = TypeVar("T")
 
 
 def write_report(path: Path, report: Any) -> None:
@@ -21,7 +19,7 @@ def write_report(path: Path, report: Any) -> None:
         file.write(json.dumps(report, default=asdict).encode())
 
 
-def read_report(kind: type[T], path: Path) -> T | None:
+def read_report[T](kind: type[T], path: Path) -> T | None:
     """Return what `write_report` has written, or None."""
     with contextlib.suppress(OSError, ValueError, RecursionError, ClusterError):
         return parse_body(kind, json.loads(path.read_bytes()))

@@ -295,7 +295,7 @@ def build_with_placeholders(build: Callable[[], nn.Module]) -> nn.Module:
     try:
         with register_module_parameter_registration_hook(to_meta):
             model = build()
-    except (RuntimeError, ModelError):  # The constructor may need its weights. Any other failure repeats below.
+    except RuntimeError, ModelError:  # The constructor may need its weights. Any other failure repeats below.
         return build()
     if any(buffer.is_meta for buffer in model.buffers()):
         return build()

@@ -117,7 +117,7 @@ def _open_absent(file: HubFile) -> dict[str, Tensor]:
                 like = torch.empty(entry["shape"], dtype=(_DTYPES | _OTHER_DTYPES)[entry["dtype"]], device="meta")
                 read = partial(_read_absent, file, 8 + length + entry["data_offsets"][0], like)
                 tensors[name] = DeferredTensor(read, like, device="cpu", stored_dtype=like.dtype, files=[file])
-    except (ValueError, KeyError, TypeError, AttributeError):
+    except ValueError, KeyError, TypeError, AttributeError:
         check_weight_file(file.download())
         return _open_deferred(file.path)
     return tensors

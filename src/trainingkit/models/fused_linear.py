@@ -15,7 +15,7 @@ from __future__ import annotations
 import contextlib
 import functools
 from collections.abc import Callable, Sequence
-from typing import Any, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 import torch
 from torch import Tensor, nn
@@ -29,7 +29,6 @@ from trainingkit.models.forward_wrappers import Addends, FrozenMatmul, Slot, fro
 from trainingkit.models.speedups import LORA, TALLY
 from trainingkit.models.split_linear import LinearWeights, split_linear
 
-F = TypeVar("F", bound=Callable[..., Any])
 Observer = Callable[[Tensor, Tensor, Tensor], None]
 """Receives a linear layer's input, weight and output gradient. A precision wrapper offers one as `observer`."""
 
@@ -112,7 +111,7 @@ def without_autocast(device_type: str) -> contextlib.AbstractContextManager[Any]
     return torch.autocast(device_type, enabled=False) if torch.is_autocast_enabled(device_type) else _NO_CONTEXT
 
 
-def maybe_compiled(function: F, compiled: bool) -> F:
+def maybe_compiled[F: Callable[..., Any]](function: F, compiled: bool) -> F:
     """Return `function`, compiled for a dynamic number of tokens if `compiled` is set."""
     if not compiled:
         return function

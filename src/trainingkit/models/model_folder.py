@@ -132,7 +132,7 @@ def bitsandbytes_format(folder: Path) -> str | None:
         if settings.get("load_in_4bit"):
             return settings.get("bnb_4bit_quant_type", "fp4")
         return "int8" if settings.get("load_in_8bit") else None
-    except (OSError, ValueError, KeyError, TypeError, AttributeError):  # `read_config` reports a damaged file.
+    except OSError, ValueError, KeyError, TypeError, AttributeError:  # `read_config` reports a damaged file.
         return None
 
 
@@ -141,7 +141,7 @@ def recorded_pretraining_lr(folder: Path) -> float:
     try:
         rate = json.loads((folder / "config.json").read_bytes())[PRETRAINING_LR]
         return rate if 0 < rate < 1 else 0.0
-    except (OSError, ValueError, KeyError, TypeError):
+    except OSError, ValueError, KeyError, TypeError:
         return 0.0
 
 
@@ -231,7 +231,7 @@ def check_weight_file(path: Path) -> None:
             ends = [entry["data_offsets"][1] for name, entry in header.items() if name != "__metadata__"]
             if size == 8 + length + max(ends, default=0):
                 return
-    except (OSError, ValueError, KeyError, TypeError, IndexError, AttributeError):
+    except OSError, ValueError, KeyError, TypeError, IndexError, AttributeError:
         pass
     raise _incomplete_error(path, f"{size} bytes, cut off or damaged")
 

@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain
 from operator import is_
-from typing import Any, TypeVar
+from typing import Any
 
 from torch import Tensor, nn
 
@@ -19,7 +19,6 @@ from trainingkit.compat.modules import buffer_table, child_table, parameter_tabl
 
 EMBEDDINGS = (nn.Embedding, nn.EmbeddingBag)
 
-TensorT = TypeVar("TensorT", bound=Tensor)
 TIED = "tied_across_stages"
 REPLICATED = "replicated_along"
 PROXY_OF = "stands_for"
@@ -69,7 +68,7 @@ class ModuleCache:
     def changed(self) -> bool:
         """Refresh the cache, and return whether a module, parameter or buffer was added, replaced or removed."""
         members = [*chain.from_iterable(self._views)]
-        if members and len(members) == len(self._members) and all(map(is_, members, self._members)):
+        if members and len(members) == len(self._members) and all(map(is_, members, self._members, strict=False)):
             return False
         self.modules, self.parameters = modules_of(self.model), parameters_of(self.model)
         tables = [table(each) for each in self.modules for table in (child_table, parameter_table, buffer_table)]
@@ -107,7 +106,7 @@ def parameter_ids(modules: Sequence[nn.Module]) -> set[int]:
     return {id(parameter) for module in modules for parameter in module.parameters()}
 
 
-def mark_proxy(tensor: TensorT, parameter: Tensor) -> TensorT:
+def mark_proxy[TensorT: Tensor](tensor: TensorT, parameter: Tensor) -> TensorT:
     """Mark `tensor` as a proxy for `parameter` and return it. A proxy of a proxy refers to the original parameter."""
     setattr(tensor, PROXY_OF, parameter_of(parameter))
     return tensor

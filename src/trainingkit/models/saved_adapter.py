@@ -68,7 +68,7 @@ class SavedAdapter:
         try:
             entries = json.loads((self.folder / "tokenizer.json").read_bytes())["added_tokens"]
             added_tokens = {entry["content"]: entry["id"] for entry in entries}
-        except (OSError, ValueError, LookupError, TypeError, RecursionError):
+        except OSError, ValueError, LookupError, TypeError, RecursionError:
             return
         vocabulary = tokenizer.get_vocab()
         if missing := [token for token, token_id in added_tokens.items() if vocabulary.get(token) != token_id]:

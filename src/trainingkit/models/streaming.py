@@ -19,7 +19,7 @@ from collections.abc import Callable, Collection, Hashable, Iterator, Mapping, S
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from functools import partial
-from typing import IO, Any, TypeVar
+from typing import IO, Any
 
 import torch
 from torch import Tensor, nn
@@ -43,7 +43,6 @@ from trainingkit.models.quantization import UNUSED_MODULES, QuantizedLinear
 
 __all__ = ["WeightCache", "WeightStream", "load_within", "retry_with_streaming", "weight_stream"]
 
-T = TypeVar("T")
 
 HOST_MEMORY, CHECKPOINT, SPILL_FILE = "host memory", "the checkpoint's files", "a temporary file"
 PAGEABLE_MEMORY = "unpinned host memory (slower)"
@@ -111,7 +110,7 @@ def weight_stream(model: nn.Module) -> WeightStream | None:
     return next((vars(module)[_ATTRIBUTE] for module in model.modules() if _ATTRIBUTE in vars(module)), None)
 
 
-def retry_with_streaming(model: nn.Module, function: Callable[[], T]) -> T:
+def retry_with_streaming[T](model: nn.Module, function: Callable[[], T]) -> T:
     """Call `function`. Each time that it runs out of device memory, stream more weights and call it again."""
     stream, nbytes = weight_stream(model), 1
     while stream is not None and stream.releasable_bytes:
@@ -130,7 +129,7 @@ class WeightCache:
         self._entries: dict[Hashable, Any] = {}
         self._is_open = True
 
-    def get(self, key: Hashable, derive: Callable[[], T]) -> T:
+    def get[T](self, key: Hashable, derive: Callable[[], T]) -> T:
         """Return the entry for `key`, and call `derive` if there is none."""
         entry = self._entries[key] if key in self._entries else derive()
         if self._is_open:

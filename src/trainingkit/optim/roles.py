@@ -17,15 +17,12 @@ import inspect
 import re
 from collections.abc import Sequence
 from enum import Enum
-from typing import TypeVar
 
 from torch import Tensor, nn
 from torch.optim import Optimizer
 
 from trainingkit.models.parameters import EMBEDDINGS, embeddings, head, parameter_ids
 from trainingkit.optim.matrix_layout import expert_layout
-
-OptimizerT = TypeVar("OptimizerT", bound=Optimizer)
 
 CONVOLUTIONS = (nn.Conv1d, nn.Conv2d, nn.Conv3d)
 """Layers with weights of shape [out, in, ...]. Transposed convolutions start with `in`, so AdamW updates them."""
@@ -134,7 +131,7 @@ def _first_convolution(model: nn.Module) -> Sequence[nn.Module]:
     return [module for module in modules.values() if isinstance(module, CONVOLUTIONS)][:1]
 
 
-def mark_grouped_by_role(optimizer: OptimizerT) -> OptimizerT:
+def mark_grouped_by_role[OptimizerT: Optimizer](optimizer: OptimizerT) -> OptimizerT:
     """Record that the optimizer's groups follow from `parameter_roles` rather than from the user, and return it."""
     setattr(optimizer, _BY_ROLE, True)
     return optimizer

@@ -283,7 +283,7 @@ def unsupported_reason(device: torch.device) -> str | None:
         product = PackedInt8(weight, scales).multiply(x, scales).cpu()
     except torch.OutOfMemoryError:
         raise
-    except (RuntimeError, AttributeError):
+    except RuntimeError, AttributeError:
         return "PyTorch has no int8 matmul for this device"
     return None if (product == 64 * 127 * levels).all() else "this device's int8 matmul is inexact"
 

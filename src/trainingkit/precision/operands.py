@@ -129,7 +129,7 @@ class OperandSamples:
             worst = [UNKNOWN] * len(layers)
             rows = _rounding_stats(operands, largest, kind).tolist()
             for (number, _), row in zip(calls, rows, strict=True):
-                worst[number] = RoundingStats(*map(max, worst[number], row))
+                worst[number] = RoundingStats(*map(max, worst[number], row, strict=False))
             for each, stats in zip(by_layer, worst, strict=True):
                 each.append(stats)
         return by_layer

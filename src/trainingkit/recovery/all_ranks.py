@@ -13,7 +13,7 @@ import sys
 import zlib
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 from torch.distributed import ProcessGroup
@@ -30,12 +30,10 @@ _BUSY = ""
 _TYPE = "@type"
 _ERROR_FIELDS = ("problem", "field", "found", "expected", "next_step")
 
-T = TypeVar("T")
-Answers = TypeVar("Answers")
-Outcome = tuple[T | None, CheckpointError | None]
+type Outcome[T] = tuple[T | None, CheckpointError | None]
 
 
-def on_all_ranks(group: ProcessGroup | None, task: Callable[[], T], *, doing: str) -> list[T]:
+def on_all_ranks[T](group: ProcessGroup | None, task: Callable[[], T], *, doing: str) -> list[T]:
     """Run `task` on every rank and return all results in rank order. This is also a barrier.
 
     Args:
@@ -54,7 +52,7 @@ def on_all_ranks(group: ProcessGroup | None, task: Callable[[], T], *, doing: st
     return [value for value, _ in outcomes]
 
 
-def gather_outcomes(group: ProcessGroup | None, task: Callable[[], T], *, doing: str) -> list[Outcome[T]]:
+def gather_outcomes[T](group: ProcessGroup | None, task: Callable[[], T], *, doing: str) -> list[Outcome[T]]:
     """Run `task` on every rank, and return each rank's (result, error). Only a lost peer raises an error."""
     if group is None:
         return [try_task(task)]
@@ -72,7 +70,7 @@ def gather_outcomes(group: ProcessGroup | None, task: Callable[[], T], *, doing:
     return _unpack_all(messages)
 
 
-def run_together(group: ProcessGroup | None, task: Callable[[], T], *, doing: str) -> T:
+def run_together[T](group: ProcessGroup | None, task: Callable[[], T], *, doing: str) -> T:
     """Run `task` on every rank, and return only this rank's result, which therefore need not be encodable.
 
     Errors are raised as in `on_all_ranks`. Without an error, the cost does not grow with the ranks.
@@ -84,7 +82,7 @@ def run_together(group: ProcessGroup | None, task: Callable[[], T], *, doing: st
     return result
 
 
-def gather_errors(
+def gather_errors[T](
     group: ProcessGroup | None, task: Callable[[], T], *, doing: str
 ) -> tuple[T | None, dict[int, CheckpointError]]:
     """Run `task` on every rank, and return this rank's result and the errors by rank. Only a lost peer raises one."""
@@ -111,7 +109,7 @@ def _reduce_flags(group: ProcessGroup, flags: Sequence[bool], doing: str) -> lis
         return reduce_max(torch.tensor(flags, dtype=torch.int64, device="cpu"), group).bool().tolist()
 
 
-def _run_and_answer(
+def _run_and_answer[T, Answers](
     group: ProcessGroup, task: Callable[[], T], answer: Callable[[Outcome[T] | None], Answers | None], doing: str
 ) -> tuple[Outcome[T], Answers]:
     """Run `task` with heartbeats, and return its outcome and the answers of all ranks.
@@ -174,7 +172,7 @@ def peer_lost(doing: str, error: Exception) -> SavingPeerLost:
     )
 
 
-def try_task(task: Callable[[], T]) -> Outcome[T]:
+def try_task[T](task: Callable[[], T]) -> Outcome[T]:
     """Run `task` and return (result, None) or (None, error)."""
     try:
         return task(), None

@@ -9,7 +9,6 @@ from __future__ import annotations
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 from trainingkit.core.errors import CheckpointError
 from trainingkit.recovery.heartbeat import keep_alive
@@ -18,10 +17,8 @@ RETRY_DELAYS_S = (0.1, 0.5, 2.0)
 ABSENT = (FileNotFoundError, NotADirectoryError, IsADirectoryError)
 """The errors with which a working disk answers that there is no such file."""
 
-T = TypeVar("T")
 
-
-def retrying(read: Callable[[], T]) -> T:
+def retrying[T](read: Callable[[], T]) -> T:
     """Call `read`, and repeat it after an OSError that may pass. The last attempt raises its error."""
     for delay_s in RETRY_DELAYS_S:
         try:

@@ -164,7 +164,7 @@ class EarlierFiles:
 def _read_records(snapshot: Path) -> Mapping[str, FileRecord]:
     try:
         return manifest.read(snapshot).files
-    except (BadManifest, OSError):
+    except BadManifest, OSError:
         return {}
 
 

@@ -338,5 +338,5 @@ def _has_valid_types(record: Record) -> bool:
         numbers += [record.rank, record.world_size]
     try:
         return all(isinstance(table, dict) for table in tables) and all(map(math.isfinite, numbers))
-    except (TypeError, OverflowError):
+    except TypeError, OverflowError:
         return False

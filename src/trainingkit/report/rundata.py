@@ -9,7 +9,7 @@ import os
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from trainingkit.cluster.channel import parse_body
 from trainingkit.core import decisions, outcome, timeline
@@ -38,7 +38,6 @@ MAX_TIMELINES = 64
 TAIL_BYTES = 8192
 MAX_NAMES = 32
 """The most ranks or hosts that a sentence or a table lists."""
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -199,7 +198,7 @@ class RunReader:
         newest = max((each.step for each in timelines), default=0)
         return tuple(sorted((each for each in timelines if each.step == newest), key=lambda each: each.rank))
 
-    def _read_if_changed(self, name: str, paths: Sequence[Path], read: Callable[[], T]) -> T:
+    def _read_if_changed[T](self, name: str, paths: Sequence[Path], read: Callable[[], T]) -> T:
         versions = [(path, file_version(path)) for path in paths]
         if name not in self._unchanged or self._unchanged[name][0] != versions:
             self._unchanged[name] = versions, read()
@@ -241,7 +240,7 @@ def _read_json(path: Path) -> Any:
     return None
 
 
-def _validate(kind: type[T], table: Any) -> T | None:
+def _validate[T](kind: type[T], table: Any) -> T | None:
     """Return a table as a record, or None if it is missing or damaged."""
     with contextlib.suppress(ClusterError):
         return None if table is None else parse_body(kind, table)
@@ -326,7 +325,7 @@ def _read_recipe(run: RunFolder, warnings: list[str]) -> str | None:
 def _read_answers(run: RunFolder, warnings: list[str]) -> Answers | None:
     try:
         return Answers.read(run.answers) if run.answers.is_file() else None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         warnings.append("answers.json could not be read and is left out.")
         return None
 

@@ -58,7 +58,7 @@ def format_timestamp(time_s: float) -> str:
     """Format a Unix time as in '2026-11-30 13:35 UTC'."""
     try:
         return datetime.fromtimestamp(time_s, UTC).strftime("%Y-%m-%d %H:%M UTC")
-    except (OverflowError, OSError, ValueError):
+    except OverflowError, OSError, ValueError:
         return "at an unknown time"
 
 

@@ -387,7 +387,7 @@ def _processor_template(folder: Path) -> str | None:
     """Return the template that some vision-language models keep for their processor only."""
     try:
         return json.loads((folder / "chat_template.json").read_bytes())["chat_template"]
-    except (OSError, ValueError, LookupError, TypeError):
+    except OSError, ValueError, LookupError, TypeError:
         return None
 
 

@@ -21,7 +21,7 @@ from dataclasses import dataclass, replace
 from functools import partial
 from itertools import chain, islice
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import numpy as np
 
@@ -42,9 +42,6 @@ from trainingkit.tasks.overview import name_list
 from trainingkit.tasks.pretrained import json_digest
 from trainingkit.tasks.registry import TaskInput
 from trainingkit.tasks.sample_cache import CacheStats, DroppedRow, EncodedRow, SampleCache, cached_samples
-
-T = TypeVar("T")
-R = TypeVar("R")
 
 MAX_SERIAL_S = 1.0
 """Work that ends within this time never starts a worker."""
@@ -408,7 +405,7 @@ def _format_row_count(count: int) -> str:
     return "1 row" if count == 1 else f"{count} rows"
 
 
-def map_in_order(function: Callable[[T], R], items: Iterable[T]) -> Generator[R, None, None]:
+def map_in_order[T, R](function: Callable[[T], R], items: Iterable[T]) -> Generator[R]:
     """Yield `function(item)` for each item. Items and results must be picklable; the function need not be."""
     remaining, due_s = iter(items), time.monotonic() + MAX_SERIAL_S
     workers = 1 if multiprocessing.current_process().daemon else min(usable_cores(), MAX_WORKERS)
@@ -419,7 +416,7 @@ def map_in_order(function: Callable[[T], R], items: Iterable[T]) -> Generator[R,
         yield function(item)
 
 
-def _map_in_workers(function: Callable[[T], R], items: Iterable[T], workers: int) -> Iterator[R]:
+def _map_in_workers[T, R](function: Callable[[T], R], items: Iterable[T], workers: int) -> Iterator[R]:
     pool = ProcessPoolExecutor(workers, multiprocessing.get_context("fork"), _start_worker, (function,))
     pending: deque[Future[R]] = deque()
     try:

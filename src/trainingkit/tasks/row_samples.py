@@ -181,7 +181,7 @@ def _read_integer_list(row: Row, column: str) -> np.ndarray:
     value = row.values.get(column) or []
     try:
         array = np.array(json.loads(value) if isinstance(value, str) else value)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         array = None
     if array is None or array.ndim != 1 or (array.size and array.dtype.kind not in "ib"):
         raise ValueError(f"{column!r} is not a list of integers")

@@ -179,7 +179,7 @@ def cached_samples(key: str, encode: Callable[[], Iterable[EncodedRow | DroppedR
 def _open_if_complete(folder: Path) -> SampleCache | None:
     try:
         return SampleCache(folder)
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return None
 
 

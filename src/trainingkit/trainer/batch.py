@@ -171,7 +171,7 @@ def _call_to(batch: Any, device: torch.device) -> Any:
     try:
         own = copy.copy(batch)
         moved = own.to(device)
-    except (TypeError, ValueError, AttributeError):  # Unit conversions are also named `.to`.
+    except TypeError, ValueError, AttributeError:  # Unit conversions are also named `.to`.
         return batch
     return own if moved is None else moved
 

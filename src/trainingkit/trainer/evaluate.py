@@ -193,7 +193,7 @@ def evaluate(
         for batch, counts in _synchronized_batches(_on_user_default_device(unpadded), mesh):
             added = _sum_within_memory(sum_batch, model, batch, on_skip) if info and not mesh else sum_batch(batch)
             if counts:
-                sums = _Sums(*map(operator.add, sums, added))
+                sums = _Sums(*map(operator.add, sums, added, strict=False))
     if group is not None:
         reduced = torch.tensor(sums, dtype=torch.float64, device="cpu")
         with detect_lost_peers():
@@ -248,7 +248,9 @@ def _sum_within_memory(
             return _Sums()
     gc.collect()
     halves = (_select_rows(batch, part) for part in (slice(rows // 2), slice(rows // 2, None)))
-    return _Sums(*map(operator.add, *(_sum_within_memory(sum_batch, model, each, on_skip) for each in halves)))
+    return _Sums(
+        *map(operator.add, *(_sum_within_memory(sum_batch, model, each, on_skip) for each in halves), strict=False)
+    )
 
 
 def _select_rows(batch: dict[str, torch.Tensor], rows: slice) -> dict[str, torch.Tensor]:

@@ -20,7 +20,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from types import TracebackType
-from typing import Any, SupportsFloat, TypeVar
+from typing import Any, SupportsFloat
 
 import torch
 from torch import nn
@@ -59,8 +59,6 @@ from trainingkit.trainer.state.control import StopRequest
 from trainingkit.trainer.state.lr_schedule import LrSchedule, PlateauSchedule
 from trainingkit.trainer.state.rng import preserved_random_state
 from trainingkit.trainer.state.train_state import ATTACHED_DRIVER, RECIPE_DRIVER, Driver
-
-T = TypeVar("T")
 
 
 class Kit:
@@ -503,7 +501,7 @@ class Kit:
                 self.run_collective(partial(after_evaluation, self._loop, metrics["loss"]), otherwise=lambda: None)
         return metrics
 
-    def run_collective(self, operation: Callable[[], T], *, otherwise: Callable[[], T]) -> T:
+    def run_collective[T](self, operation: Callable[[], T], *, otherwise: Callable[[], T]) -> T:
         """Run a collective `operation`. A worker that joined after the others ran it calls `otherwise` instead.
 
         Internal, and not in the API reference.

@@ -338,7 +338,7 @@ def _build_model(recipe: Recipe, corpus: Corpus, run: RunFolder) -> nn.Module:
     try:
         with restoring_snapshot() if list_snapshot_folders(run.snapshots) else contextlib.nullcontext():
             return build_initial_model(recipe, corpus.info)
-    except (ModelError, ConfigError):
+    except ModelError, ConfigError:
         resumable = any(
             verify_snapshot(place, contents=False).problem is None for place in list_snapshot_folders(run.snapshots)
         )

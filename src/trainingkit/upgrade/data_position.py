@@ -64,7 +64,7 @@ class EarlierData:
             if "format" in info or not any(run.snapshots.glob("step-*")):
                 return None
             return cls(toml.load(run.recipe)["data"], info)
-        except (OSError, ValueError, TypeError, KeyError, ConfigError):  # The resume reports a damaged folder.
+        except OSError, ValueError, TypeError, KeyError, ConfigError:  # The resume reports a damaged folder.
             return None
 
     def write(self, run: RunFolder) -> None:

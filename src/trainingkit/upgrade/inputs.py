@@ -62,5 +62,5 @@ def _has_random_base(recipe: Mapping[str, Any], run: RunFolder) -> bool:
 def _read_json(path: Path) -> dict[str, Any]:
     try:
         return dict(json.loads(path.read_bytes()))
-    except (OSError, ValueError, TypeError):  # Those who need the file report it.
+    except OSError, ValueError, TypeError:  # Those who need the file report it.
         return {}

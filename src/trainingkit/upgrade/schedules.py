@@ -39,5 +39,5 @@ def _with_progress(state: Any, initial: Any) -> Any:
         settings = {key: _with_progress(state[key], initial.get(key)) for key in state.keys() - _PROGRESS_KEYS}
         return settings | {key: initial[key] for key in initial.keys() & _PROGRESS_KEYS}
     if isinstance(state, list) and isinstance(initial, list) and len(state) == len(initial):
-        return list(map(_with_progress, state, initial))
+        return list(map(_with_progress, state, initial, strict=False))
     return state

@@ -124,7 +124,7 @@ def test_requesting_local_steps_lowers_the_speedup_threshold() -> None:
     rates = [0.05 + mbit / 1000 for mbit in range(50)]
     usual = [choose(SMOLLM2_LORA, 2, mbit).level.bits_per_step for mbit in rates]
     preferred = [choose(SMOLLM2_LORA, 2, mbit, prefers_local_steps=True).level.bits_per_step for mbit in rates]
-    assert preferred != usual and all(map(float.__le__, preferred, usual))
+    assert preferred != usual and all(map(float.__le__, preferred, usual, strict=False))
 
 
 def test_every_level_wins_somewhere() -> None:

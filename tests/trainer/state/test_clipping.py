@@ -63,4 +63,4 @@ def test_clipping_scaled_gradients_matches_unscaled_clipping() -> None:
             parameter.grad = torch.randn_like(parameter) * scale
         norm = Clipper(0.5).clip(SingleProcess(model), scale)
         found.append((norm, [parameter.grad.clone() for parameter in model.parameters() if parameter.grad is not None]))
-    assert found[0][0] == found[1][0] and all(map(torch.equal, found[0][1], found[1][1]))
+    assert found[0][0] == found[1][0] and all(map(torch.equal, found[0][1], found[1][1], strict=False))

@@ -16,7 +16,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Annotated, Any, ClassVar, Generic, Self, TypeVar, get_origin
+from typing import Annotated, Any, ClassVar, Self, get_origin
 
 from pydantic import AfterValidator, BeforeValidator, ConfigDict, ValidationInfo
 
@@ -160,12 +160,8 @@ class Context:
     store: MeasurementStore = dataclasses.field(default_factory=MeasurementStore)
 
 
-SettingsT = TypeVar("SettingsT", bound=Settings)
-MeasuredT = TypeVar("MeasuredT")
-
-
 @dataclass(frozen=True)
-class Benchmark(Generic[SettingsT, MeasuredT]):
+class Benchmark[SettingsT: Settings, MeasuredT]:
     """The definition of a benchmark: its options, and the functions that measure and summarize it.
 
     Attributes:

@@ -19,7 +19,7 @@ import time
 from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor, wait
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import Field, field_validator
 from torch.multiprocessing.spawn import ProcessExitedException, ProcessRaisedException, start_processes
@@ -49,7 +49,6 @@ PRELOADED = [
     "transformers.models.gpt2.modeling_gpt2",
 ]
 POLL_S = 1.0
-JobT = TypeVar("JobT")
 
 
 class Run(Section):
@@ -132,7 +131,7 @@ def record_curve(
     return run_so_far()
 
 
-def train_on_loopback(
+def train_on_loopback[JobT](
     function: Callable[[JobT, Worker], Run | None], job: JobT, ranks: int, watch: Callable[[Run], None]
 ) -> Run:
     """Run a worker function on this host, and periodically pass the partial training run to `watch`.
@@ -162,7 +161,7 @@ def train_on_loopback(
         return _read_run(call, launched_s)
 
 
-def train_in_lab(
+def train_in_lab[JobT](
     function: Callable[[JobT, Worker], Run | None],
     job: JobT,
     lab_spec: LabSpec,

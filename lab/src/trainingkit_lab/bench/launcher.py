@@ -11,7 +11,6 @@ import sys
 import time
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import TypeVar
 
 from trainingkit.cluster.network import DEFAULT_PORT
 from trainingkit.cluster.tunnel.invitation import INVITATION_VARIABLE
@@ -23,7 +22,6 @@ from trainingkit_lab.cpucap import capped
 from trainingkit_lab.netlab import HostProcess, Lab, LabSpec, PortMapping
 from trainingkit_lab.netlab.job import rank_variables
 
-T = TypeVar("T")
 CommandWrapper = Callable[[Sequence[str]], Sequence[str]]
 
 DIRECT, HUB, RELAY = "direct", "hub", "relay"
@@ -153,7 +151,7 @@ class LabLauncher:
         address = [] if self._invitation else [self.lab.address(through)]
         self.start(host, wrap([*TRAININGKIT, "join", *address, "--folder", RUN_FOLDER]), invited=not address)
 
-    def until(
+    def until[T](
         self, condition: Callable[[], T], description: str, *, deadline_s: float = HANG_S, hosts: Collection[int] = ()
     ) -> T:
         """Poll `condition` and return its first truthy value.

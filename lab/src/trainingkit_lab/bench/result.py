@@ -14,7 +14,7 @@ import os
 import re
 import time
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import Field, model_validator
 
@@ -31,7 +31,6 @@ TOO_NOISY = (
     "The machine is too noisy: timing a contender against itself did not give 1.00 +- 0.02, so the checks are "
     "unreliable."
 )
-SectionT = TypeVar("SectionT", bound=Section)
 
 
 class Check(Section):
@@ -229,12 +228,12 @@ def require_writable(folder: Path) -> None:
     probe.unlink()
 
 
-def read_cached(path: Path, kind: type[SectionT]) -> SectionT | None:
+def read_cached[SectionT: Section](path: Path, kind: type[SectionT]) -> SectionT | None:
     """Return a cached measurement, or None if its file is missing or corrupt."""
     try:
         values = json.loads(path.read_text(encoding="utf-8"))
         return check(kind, {name: value for name, value in values.items() if name != "origin"})
-    except (OSError, AttributeError, ValueError, ConfigError):
+    except OSError, AttributeError, ValueError, ConfigError:
         return None
 
 

@@ -23,7 +23,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import check_json_path
 from trainingkit.core.section import Section, check
 from trainingkit_lab.bench import result as results
-from trainingkit_lab.bench.result import Origin, Result, SectionT
+from trainingkit_lab.bench.result import Origin, Result
 
 PACKAGE = Path(trainingkit.__file__).parent
 LABELS = {"date", "commit", "machine", "versions"}
@@ -51,12 +51,12 @@ class MeasurementStore:
         self._output: tuple[Path, Callable[[], Result]] | None = None
         self._stored: Result | None = None
 
-    def read(self, path: Path, kind: type[SectionT]) -> SectionT | None:
+    def read[SectionT: Section](self, path: Path, kind: type[SectionT]) -> SectionT | None:
         """Return a cached measurement, or None if its file is missing or damaged."""
         if (measurement := results.read_cached(path, kind)) is not None:
             try:
                 self._origins[path.stem] = check(Origin, json.loads(path.read_bytes())["origin"])
-            except (KeyError, TypeError, ValueError, ConfigError):  # Earlier releases cached no origin.
+            except KeyError, TypeError, ValueError, ConfigError:  # Earlier releases cached no origin.
                 self._origins[path.stem] = Origin(date=results.format_date(path.stat().st_mtime))
         return measurement
 
@@ -64,7 +64,9 @@ class MeasurementStore:
         """Cache a measurement with `data`, the hash of its dataset. Raise `ConfigError` if that fails."""
         results.write_cached(path, measurement, self.stamp(path.stem, data))
 
-    def get(self, path: Path, kind: type[SectionT], measure: Callable[[], SectionT], data: str) -> SectionT:
+    def get[SectionT: Section](
+        self, path: Path, kind: type[SectionT], measure: Callable[[], SectionT], data: str
+    ) -> SectionT:
         """Return a cached measurement. If there is none, take it with `measure` and cache it."""
         if (measurement := self.read(path, kind)) is None:
             self.write(path, measurement := measure(), data)
@@ -212,7 +214,7 @@ def source_commit() -> str:
         git("ls-files", "--error-unmatch", "__init__.py")  # An installed copy may lie inside the user's repository.
         commit = git("rev-parse", "--short=12", "HEAD")
         return f"{commit}+changes" if git("status", "--porcelain", ".", ":/lab/src") else commit
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return ""
 
 

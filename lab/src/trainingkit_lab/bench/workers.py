@@ -27,7 +27,7 @@ from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Generic, Self, TypeVar, get_type_hints
+from typing import TYPE_CHECKING, Any, Self, get_type_hints
 
 from pydantic import TypeAdapter
 from pydantic_core import to_jsonable_python
@@ -48,9 +48,6 @@ if TYPE_CHECKING:
 GRACE_S = 5.0
 STOPPED = "stopped"
 """The key in `Result.facts` that marks a benchmark interrupted by Ctrl-C."""
-JobT = TypeVar("JobT")
-ValueT = TypeVar("ValueT")
-RecordT = TypeVar("RecordT", bound=Record)
 
 
 class Worker:
@@ -76,7 +73,7 @@ class Worker:
         if self.rank == 0:
             self.files.save_measurements(_to_json(value))
 
-    def claim(self, units: Iterable[JobT]) -> Iterator[JobT]:
+    def claim[JobT](self, units: Iterable[JobT]) -> Iterator[JobT]:
         """Yield the units of work that no other rank has taken. Call it once, with the same units on all ranks."""
         for number, unit in enumerate(units):
             try:
@@ -204,12 +201,12 @@ def train_arguments(recipe: str, overrides: Iterable[str]) -> list[str]:
     return ["-m", "trainingkit", "train", recipe, *(f"--set={override}" for override in overrides)]
 
 
-def run_records(run: RunFolder, kind: type[RecordT], rank: int = 0) -> list[RecordT]:
+def run_records[RecordT: Record](run: RunFolder, kind: type[RecordT], rank: int = 0) -> list[RecordT]:
     """Return the records of one kind that a rank of a training run has written so far."""
     return [record for record in read_records(run.metrics(rank))[0] if isinstance(record, kind)]
 
 
-def run_here(
+def run_here[JobT, ValueT](
     function: Callable[[JobT, Worker], ValueT], job: JobT, *, workers: int = 1, on_report: OnReport = _ignore_report
 ) -> ValueT:
     """Run `function` in `workers` single-threaded processes on this host, and return rank 0's value.
@@ -223,7 +220,7 @@ def run_here(
         return call.value()
 
 
-def gather_here(
+def gather_here[JobT, ValueT](
     function: Callable[[JobT, Worker], ValueT], job: JobT, *, workers: int, on_report: OnReport = _ignore_report
 ) -> list[ValueT]:
     """Run `function` like `run_here`, and return the values of all ranks."""
@@ -250,7 +247,7 @@ def _launch_local_workers(call: Call[Any], workers: int, on_report: OnReport) ->
         )
 
 
-def run_in_lab(
+def run_in_lab[JobT, ValueT](
     lab: Lab,
     function: Callable[[JobT, Worker], ValueT],
     job: JobT,
@@ -286,7 +283,7 @@ def run_in_lab(
 
 
 @dataclass(frozen=True)
-class Call(Generic[ValueT]):
+class Call[ValueT]:
     """A worker function and the folder that holds its input, for callers that start the processes themselves."""
 
     function: Callable[[Any, Worker], ValueT]
@@ -307,7 +304,7 @@ class Call(Generic[ValueT]):
 
 
 @contextlib.contextmanager
-def prepare_call(function: Callable[[JobT, Worker], ValueT], job: JobT) -> Iterator[Call[ValueT]]:
+def prepare_call[JobT, ValueT](function: Callable[[JobT, Worker], ValueT], job: JobT) -> Iterator[Call[ValueT]]:
     """Write `job` to a temporary folder and yield its `Call`. Ctrl-C inside the context raises `Interrupted`."""
     with job_folder(_to_json(job)) as files:
         call = Call(function, files)

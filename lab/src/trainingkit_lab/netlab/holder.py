@@ -94,7 +94,7 @@ def _run_init_process(spec: LabSpec, end: socket.socket, creator: int) -> None:
     try:
         linux.die_with_parent()
         _build_and_serve(spec, end, creator)
-    except (BrokenPipeError, ConnectionResetError):
+    except BrokenPipeError, ConnectionResetError:
         pass
     except BaseException:
         traceback.print_exc()

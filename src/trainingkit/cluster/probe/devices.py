@@ -42,7 +42,7 @@ def measure_gpus(count: int) -> list[tuple[int, float]] | None:
     try:
         output = subprocess.run(command, capture_output=True, check=True, timeout=TIMEOUT_S).stdout
         return json.loads(output.splitlines()[-1])
-    except (OSError, ValueError, subprocess.SubprocessError):
+    except OSError, ValueError, subprocess.SubprocessError:
         return None
 
 

@@ -13,7 +13,7 @@ import sys
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 import torch.distributed as dist
@@ -28,9 +28,6 @@ from trainingkit.cluster.rendezvous import join, leave
 from trainingkit.cluster.worker_exit import die_with_parent, run_and_exit
 from trainingkit.core.files import write_atomic
 from trainingkit.core.units import format_seconds
-
-K = TypeVar("K")
-T = TypeVar("T")
 
 OUTLIER_RATIO = 1.5
 LATENCY_SLACK_S = 0.5e-3
@@ -116,7 +113,7 @@ def probe_cluster(
     return ProbeResult(hosts, tuple(links), tuple(collectives), tuple(skipped), odd, _gather_rates(group, own))
 
 
-def _gather_rates(group: dist.ProcessGroup, own: T) -> tuple[T, ...]:
+def _gather_rates[T](group: dist.ProcessGroup, own: T) -> tuple[T, ...]:
     """Return the measurements of all ranks."""
     adapter = TypeAdapter(type(own))
     return tuple(adapter.validate_python(each) for each in all_gather_json(adapter.dump_python(own), group))
@@ -134,7 +131,7 @@ def describe_outliers(hosts: Sequence[HostRates], links: Sequence[PairLink]) -> 
     return _slow_links(labels, between) + _high_latency_hosts(labels, between) + _slow_hosts(hosts)
 
 
-def outliers(values: Mapping[K, float], *, lower_is_worse: bool, slack: float = 0.0) -> list[tuple[K, float]]:
+def outliers[K](values: Mapping[K, float], *, lower_is_worse: bool, slack: float = 0.0) -> list[tuple[K, float]]:
     """Return (key, median) for each value that is `OUTLIER_RATIO` times worse than the median.
 
     >>> outliers({0: 100.0, 1: 98.0, 2: 20.0}, lower_is_worse=True)

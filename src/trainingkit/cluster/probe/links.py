@@ -92,7 +92,9 @@ def find_topology(
         rates = dict(known)
         if len(set(keys)) >= MIN_HOSTS_FOR_OWNERS and not set(keys) <= rates.keys():
             own = ips.index(agent.ip)
-            probe = _Probe(listener, list(map(Address, ips, ports)), own if ranks[own][0] == group.rank() else None)
+            probe = _Probe(
+                listener, list(map(Address, ips, ports, strict=False)), own if ranks[own][0] == group.rank() else None
+            )
             fewest_targets = TARGETS if sum(reachable) > TARGETS else 1  # a host's transfers form one sample
             size = min(MAX_TRANSFER_BYTES, max(MIN_TRANSFER_BYTES // fewest_targets, transfer_bytes))
             for transfers in plan_rounds(reachable):

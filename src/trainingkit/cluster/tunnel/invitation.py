@@ -105,7 +105,7 @@ class Invitation:
         try:
             address = parse_address(first, field=field)
             other_ips = tuple(_format_other(_parse_other(other, address.port), address.port) for other in others)
-        except (ConfigError, ValueError):
+        except ConfigError, ValueError:
             raise _invalid("is damaged", "an address that is not valid", field) from None
         return Invitation(address, data[:SECRET_BYTES], bool(is_relay), other_ips)
 

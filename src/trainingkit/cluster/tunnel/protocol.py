@@ -187,7 +187,7 @@ def decode(line: bytes, *kinds: str) -> list[Any]:
         raise ProtocolError("the connection ended before a complete message")
     try:
         message = json.loads(line.decode("ascii"))
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ProtocolError("a message is not valid JSON") from None
     if not (isinstance(message, list) and message and message[0] in kinds):
         raise ProtocolError("a message is of an unexpected kind")

@@ -89,14 +89,14 @@ async def _connect_through_proxy(route: Route) -> socket.socket:
         url = urllib.parse.urlsplit(text if "://" in text else f"http://{text}")
         location = url.netloc if url.port else f"{url.netloc}:{DEFAULT_PROXY_PORT}"
         proxy = Proxy.from_url(f"{_SCHEMES[url.scheme]}://{location}", rdns=url.scheme != "socks4")
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         raise ProxyFailure(f"{name} must have the form http://HOST:PORT or socks5://HOST:PORT") from None
     try:
         return await proxy.connect(route.host, route.port)
     except ProxyError as error:
         advice = _PROXY_ADVICE.get(error.error_code or 0, "")
         raise ProxyFailure(f"{name} answers {str(error)!r:.60}{advice}") from None
-    except (OSError, ValueError):
+    except OSError, ValueError:
         raise ProxyFailure(f"{name} cannot be reached") from None
 
 

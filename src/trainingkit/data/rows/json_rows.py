@@ -118,7 +118,7 @@ def _is_unfinished(line: str) -> bool:
         json.loads(line)
     except json.JSONDecodeError as error:
         return bool(line.strip()) and error.pos == len(line)
-    except (ValueError, RecursionError):  # `_parse` explains these.
+    except ValueError, RecursionError:  # `_parse` explains these.
         pass
     return False
 

@@ -258,7 +258,7 @@ def _cache_path(files: Sequence[DataFile], conversion: str, options: TextOptions
 def _cached_summary(text: Path) -> TableSummary | None:
     try:
         return TableSummary(**json.loads(text.with_suffix(".json").read_bytes())) if text.is_file() else None
-    except (OSError, ValueError, TypeError):
+    except OSError, ValueError, TypeError:
         return None
 
 

@@ -116,7 +116,7 @@ def _cached_copies(train: Sequence[Span], validation: Sequence[Span]) -> tuple[l
         path = entry.with_suffix(".copies")
         try:
             ranges, fraction = json.loads(path.read_bytes())
-        except (FileNotFoundError, ValueError):
+        except FileNotFoundError, ValueError:
             ranges, fraction = _find_copies(train, validation)
             write_atomic(path, json.dumps([ranges, fraction]))
     return ranges, fraction

@@ -161,7 +161,7 @@ def _saved_counts(path: Path, dtype: np.dtype) -> TokenCounts:
         if path.stat().st_size >= counts.tokens * dtype.itemsize:
             os.truncate(path, counts.tokens * dtype.itemsize)
             return counts
-    except (FileNotFoundError, ValueError, TypeError):
+    except FileNotFoundError, ValueError, TypeError:
         pass
     path.unlink(missing_ok=True)
     return TokenCounts()

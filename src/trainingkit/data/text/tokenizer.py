@@ -104,7 +104,7 @@ def _read_config(folder: Path) -> dict[str, Any]:
     path = folder / TOKENIZER_FILES[1]
     try:
         config = json.loads(path.read_text(encoding="utf-8-sig"))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return {}
     return config if isinstance(config, dict) else {}
 
@@ -252,7 +252,7 @@ def _declared_eos(folder: Path | None) -> list[str]:
     for path in filter(Path.is_file, paths):
         try:
             token = json.loads(path.read_text(encoding="utf-8-sig")).get("eos_token")
-        except (ValueError, AttributeError):
+        except ValueError, AttributeError:
             continue
         text = token.get("content") if isinstance(token, dict) else token
         if isinstance(text, str):

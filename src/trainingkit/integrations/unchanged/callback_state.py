@@ -137,7 +137,7 @@ def _encode(value: Any) -> dict[str, Any] | None:
     try:
         tensors, outline = jsonstate.detach_tensors(contents, "value")
         text = jsonstate.dumps(jsonstate.encode_arrays(outline), where="callback")
-    except (CheckpointError, RecursionError, TypeError):
+    except CheckpointError, RecursionError, TypeError:
         return None
     if not all(map(_is_dense, tensors.values())):
         return None

@@ -30,7 +30,7 @@ def will_train_again() -> bool:
 def _repeats(frame: FrameType) -> bool:
     try:
         tree = ast.parse("".join(linecache.getlines(frame.f_code.co_filename)))
-    except (SyntaxError, ValueError):
+    except SyntaxError, ValueError:
         return False
     variables = {**frame.f_globals, **frame.f_locals}
     for node in ast.walk(tree):

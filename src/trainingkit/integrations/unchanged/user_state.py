@@ -111,7 +111,7 @@ class _Constants(NamedTuple):
     def is_any_rebound(self) -> bool:
         """Return whether any holds another object. This runs in every step, so it makes no Python call per entry."""
         current = map(dict.get, self.tables, self.names, itertools.repeat(_MISSING))
-        return any(map(operator.is_not, current, self.values))
+        return any(map(operator.is_not, current, self.values, strict=False))
 
 
 class UserState:
@@ -551,7 +551,9 @@ class _Backup:
             return True
         if isinstance(self._copy, np.ndarray):
             return self.value.tobytes() != self._copy.tobytes()
-        return isinstance(self._copy, list | dict) and not all(map(_is_same, _items(self.value), _items(self._copy)))
+        return isinstance(self._copy, list | dict) and not all(
+            map(_is_same, _items(self.value), _items(self._copy), strict=False)
+        )
 
 
 def _is_rebuilt(value: Any) -> bool:
@@ -578,7 +580,7 @@ def _encode(value: Any) -> str | None:
             return None
         is_on_device = any(isinstance(leaf, Tensor) and not leaf.is_cpu for leaf in leaves)
         return jsonstate.dumps([jsonstate.encode_arrays(contents), is_on_device], where="variable")
-    except (CheckpointError, RecursionError):
+    except CheckpointError, RecursionError:
         return None
 
 

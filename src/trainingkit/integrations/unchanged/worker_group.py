@@ -9,7 +9,7 @@ import statistics
 import time
 import zlib
 from collections.abc import Callable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 import torch
 
@@ -28,7 +28,6 @@ from trainingkit.trainer.kit import Kit
 from trainingkit.trainer.membership.regroup import send_value
 from trainingkit.trainer.state.rng import preserved_random_state, seed_all
 
-T = TypeVar("T")
 IDLE_DECAY = 0.98
 """An idle worker is assumed to get faster by this factor per step, so that it is eventually measured again."""
 SHARES_EVERY = 64
@@ -96,7 +95,7 @@ class PendingGather:
         """Return the messages if they had arrived before the workers changed, and otherwise an empty list."""
         try:
             return self._decode()
-        except (PeerLost, RuntimeError):
+        except PeerLost, RuntimeError:
             return []
 
     @functools.cached_property
@@ -209,7 +208,7 @@ class WorkerGroup:
             self._notices.add(text)
             self.kit.event("script", text)
 
-    def between_steps(self, operation: Callable[[], T]) -> T:
+    def between_steps[T](self, operation: Callable[[], T]) -> T:
         """Run collectives, and repeat them if a worker is lost. The result must be equal on all workers."""
         step = self.kit.step_number
 
@@ -229,7 +228,7 @@ class WorkerGroup:
         return PendingGather(self, value, topic, flag=flag, may_be_late=may_be_late)
 
     @cpu_default_device()
-    def gather(self, value: T) -> list[T]:
+    def gather[T](self, value: T) -> list[T]:
         """Return each worker's JSON value."""
         began = time.perf_counter()
         values = self.kit.loop.collectives.gather(value, doing="sharing a step")

@@ -179,7 +179,7 @@ def _split_snapshot_times(run: RunFolder) -> list[float]:
         try:
             index = read_index(path)
             absent = absent_shards(path, MODEL, FROZEN, STATE)
-        except (ValueError, TypeError, KeyError):  # The workers report a damaged snapshot.
+        except ValueError, TypeError, KeyError:  # The workers report a damaged snapshot.
             return []
         if index is None or all(len(index.holders[name]) > 1 for name in absent):
             return []

@@ -128,7 +128,7 @@ def _find_distributions(module: str, sent: set[Path]) -> list[str]:
     """Return the distributions that provide a top-level name, such as PyYAML for yaml, unless its code is sent."""
     try:
         spec = importlib.util.find_spec(module)
-    except (ImportError, ValueError):
+    except ImportError, ValueError:
         return []
     if spec is None or (spec.origin and Path(spec.origin).resolve() in sent):
         return []

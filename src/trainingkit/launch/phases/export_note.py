@@ -48,7 +48,7 @@ def _find_run(export: Path) -> Path | None:
 def _has_config(recipe: Path, exported: dict[str, object]) -> bool:
     try:
         config = json.loads(toml.read(recipe)["model"]["config"])
-    except (ConfigError, OSError, KeyError, TypeError, ValueError):
+    except ConfigError, OSError, KeyError, TypeError, ValueError:
         return False
     sizes = {key: value for key, value in config.items() if isinstance(value, int)}
     sizes.pop("max_position_embeddings", None)  # The export declares the trained length instead.

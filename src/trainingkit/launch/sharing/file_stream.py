@@ -9,15 +9,13 @@ from collections import deque
 from collections.abc import Iterable, Iterator
 from io import BufferedIOBase
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import TypeAdapter
 
 from trainingkit.core.received_files import receiving
 
 MAX_LINE_BYTES = 1 << 16
-
-T = TypeVar("T")
 
 
 def write_lines(connection: socket.socket, *values: Any) -> None:
@@ -55,7 +53,7 @@ class Log:
         self._unwritten.clear()
 
 
-def read_lines(path: Path, schema: TypeAdapter[T]) -> Iterator[T]:
+def read_lines[T](path: Path, schema: TypeAdapter[T]) -> Iterator[T]:
     """Yield the values of a log, without a line that a kill has left incomplete."""
     with contextlib.suppress(FileNotFoundError), open(path, "rb") as lines:
         for line in lines:
@@ -63,7 +61,7 @@ def read_lines(path: Path, schema: TypeAdapter[T]) -> Iterator[T]:
                 yield schema.validate_python(json.loads(line))
 
 
-def read_line(source: BufferedIOBase, schema: TypeAdapter[T]) -> T:
+def read_line[T](source: BufferedIOBase, schema: TypeAdapter[T]) -> T:
     """Read one line of JSON. Raise ValueError if it is too long or malformed."""
     line = source.readline(MAX_LINE_BYTES)
     if not line.endswith(b"\n") and len(line) < MAX_LINE_BYTES:

@@ -613,7 +613,7 @@ def _locked(folder: Path) -> Iterator[None]:
 def _translate_disk_errors(folder: Path) -> Iterator[None]:
     try:
         yield
-    except (ConnectionError, TimeoutError):
+    except ConnectionError, TimeoutError:
         raise
     except OSError as error:
         raise _cache_error(folder, error.strerror or str(error)) from error

@@ -202,7 +202,7 @@ def _serve_fork_requests(connection: Connection, module: str, preload: Sequence[
     while True:
         try:
             arguments, environment = json.loads(connection.recv_bytes())
-        except (EOFError, OSError):
+        except EOFError, OSError:
             return
         pid = _fork_orphan()
         if pid == 0:

@@ -174,7 +174,7 @@ def _first_exact_form(
             LOG.info("The model cannot run %s batches.", form.value, exc_info=True)
             failure = f"its code cannot run {form.value} samples"
             continue
-        if remover.computed_tokens and all(map(is_close, actual, expected)):
+        if remover.computed_tokens and all(map(is_close, actual, expected, strict=False)):
             return form, failure
         failure = f"{form.value} samples give other results than separate ones"
     return Form.PADDED, failure

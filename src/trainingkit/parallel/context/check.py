@@ -92,7 +92,7 @@ def _require_results(model: Any, trial: dict[str, Tensor], expected: tuple[Tenso
             raise
         LOG.info("The model cannot run on a slice of its tokens.", exc_info=True)
         raise _unsupported_error(model, "its code cannot run on a part of the tokens or heads") from error
-    if not all(map(is_close, actual, expected)):
+    if not all(map(is_close, actual, expected, strict=False)):
         raise _unsupported_error(model, "its tokens mix outside of transformers' attention function")
 
 
@@ -102,7 +102,7 @@ def _can_split_head(model: Any, trial: dict[str, Tensor], expected: Tensor) -> b
         return False
     try:
         losses = [model(**trial, **head_inputs(trial["labels"], index, 2)).loss for index in range(2)]
-    except (RuntimeError, ValueError, TypeError, IndexError):  # Its own loss ignores `shift_labels`.
+    except RuntimeError, ValueError, TypeError, IndexError:  # Its own loss ignores `shift_labels`.
         LOG.info("The model cannot compute its loss on a slice of the positions.", exc_info=True)
         return False
     return is_close(torch.stack(losses).mean(0, keepdim=True), expected)

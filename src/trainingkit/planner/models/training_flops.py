@@ -60,7 +60,7 @@ def count_training_flops(model: Any, parameters: int) -> TrainingFlops | None:
         return None
     try:
         shape = find_model(inner)
-    except (ModelError, TypeError, ValueError, ArithmeticError):  # A script's config may hold anything.
+    except ModelError, TypeError, ValueError, ArithmeticError:  # A script's config may hold anything.
         return None
     weights = dict(model.named_parameters())
     if not _is_described_by(shape, weights, parameters):

@@ -68,7 +68,7 @@ class PipeCosts:
     @cached_property
     def last_backward_s(self) -> float:
         """The longest backward time per micro-batch of any stage."""
-        return max(map(add, map(sum, self.backward_s), map(sum, self.weight_s)))
+        return max(map(add, map(sum, self.backward_s), map(sum, self.weight_s), strict=False))
 
 
 @lru_cache(maxsize=20_000)

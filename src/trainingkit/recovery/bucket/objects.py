@@ -24,7 +24,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from concurrent.futures import wait
 from dataclasses import asdict, dataclass
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from trainingkit.core.background import in_background
 from trainingkit.core.errors import CheckpointError
@@ -43,8 +43,6 @@ LANES = 4
 JOB = r"\d{8}T\d{9}-[0-9a-f]{8}"
 UPLOAD = re.compile(rf"step-(?P<step>\d{{8,}})-(?P<job>{JOB})-[0-9a-f]{{8}}")
 _MALFORMED = (ValueError, TypeError, KeyError, AttributeError, RecursionError, BadManifest)
-
-T = TypeVar("T")
 
 
 class DamagedInBucket(CheckpointError):
@@ -231,7 +229,7 @@ class RemoteRun:
         end = 8 + int.from_bytes(read(0, 8), "little")
         return read(8, end).decode(errors="replace") if 8 < end <= record.bytes else ""
 
-    def _unless_absent(self, request: Callable[[Any, str], T]) -> T | None:
+    def _unless_absent[T](self, request: Callable[[Any, str], T]) -> T | None:
         storage, root = open_url(self.url, field=FIELD)
         with storage_errors(self.url, field=FIELD):
             try:
@@ -277,7 +275,7 @@ def unzip(content: bytes | None, key: str, *, owner: str) -> Iterator[tuple[str,
         raise DamagedInBucket(f"{key} is missing or damaged", field=owner) from error
 
 
-def with_heartbeats(call: Callable[[], T]) -> T:
+def with_heartbeats[T](call: Callable[[], T]) -> T:
     """Make requests inside a task of `recovery.all_ranks`. The storage client's own timeouts limit the wait."""
     future = in_background(call, name="bucket")
     while wait([future], timeout=1.0).not_done:

@@ -119,7 +119,7 @@ def _replay_base(snapshot: Path, step: int, world_size: int | None) -> Base | No
     """Read the `journal_base` of a stored snapshot. Return None if its state is unreadable."""
     try:
         state = jsonstate.loads((snapshot / rank_file(0)).read_bytes(), where=rank_file(0))
-    except (OSError, CheckpointError):
+    except OSError, CheckpointError:
         return None
     return journal_base(step, state, world_size or 1)
 

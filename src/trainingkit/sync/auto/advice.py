@@ -231,7 +231,7 @@ def _list_rows(
     profile: JobProfile, forecast_row: Callable[[Level, ExchangeLoad], LevelForecast]
 ) -> tuple[list[LevelForecast], LevelForecast | None]:
     """Return the forecasts for the levels of "auto", and the one for a codec that only the recipe names."""
-    rows = list(map(forecast_row, profile.levels, profile.loads))
+    rows = list(map(forecast_row, profile.levels, profile.loads, strict=False))
     own = profile.own
     if own is None:
         return rows, None

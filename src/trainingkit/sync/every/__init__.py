@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Literal, NoReturn, Self, TypeVar
+from typing import Literal, NoReturn, Self
 
 from pydantic import Field, model_validator
 
@@ -32,7 +32,6 @@ PRESETS: Registry[Callable[[], str]] = Registry("preset", "trainingkit.sync.ever
 """Maps a preset's name to a function that returns its codec string."""
 
 Lookahead = Literal["trial", "half", "corrected", "none"]
-PrefixT = TypeVar("PrefixT", bound=Section)
 
 NAME = "every"
 STREAM = "stream"
@@ -206,7 +205,7 @@ class Hidden(Section):
         return HIDDEN if self.steps == 1 else f"{HIDDEN}({self.steps})"
 
 
-def _parse_prefix(kind: type[PrefixT], text: str, field: str) -> PrefixT:
+def _parse_prefix[PrefixT: Section](kind: type[PrefixT], text: str, field: str) -> PrefixT:
     name, arguments = split_part(text, field=field)
     values = bind_arguments(kind, arguments, field=f"{field}.{name}")
     values |= {key: BOOLEANS.get(value.lower(), value) for key, value in values.items() if isinstance(value, str)}

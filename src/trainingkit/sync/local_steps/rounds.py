@@ -183,7 +183,7 @@ class Rounds:
         for number, fragment in oldest_first:
             try:
                 self._wait_and_apply(fragment)
-            except (PeerLost, RuntimeError):
+            except PeerLost, RuntimeError:
                 abandoned.append({"fragment": number, "weight": fragment.weight, "launched": fragment.abandon()})
                 self.started -= 1
         return abandoned

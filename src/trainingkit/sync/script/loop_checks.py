@@ -71,7 +71,7 @@ class ExchangeCheck(StepListener):
         self._checked_steps = self._steps
         try:
             self._drift.check(self._steps)
-        except (RuntimeError, ValueError):  # the job's store or default group is gone, and training needs neither
+        except RuntimeError, ValueError:  # the job's store or default group is gone, and training needs neither
             self._drift_check_off = True
 
     def count_hidden_step(self) -> None:

@@ -12,7 +12,7 @@ import math
 import threading
 import weakref
 from collections.abc import Callable, Sequence
-from typing import Any, ClassVar, ParamSpec, TypeVar
+from typing import Any, ClassVar
 
 import torch
 from torch import nn
@@ -26,11 +26,9 @@ from trainingkit.sync.alignment import BufferBroadcast
 from trainingkit.sync.hooks import weak_hook
 
 MAX_UNREAD = 1024
-P = ParamSpec("P")
-T = TypeVar("T")
 
 
-def counts_as_wait(function: Callable[P, T]) -> Callable[P, T]:
+def counts_as_wait[**P, T](function: Callable[P, T]) -> Callable[P, T]:
     """Mark a function whose time is a cost of training on several hosts. Calls from background threads are ignored."""
 
     @functools.wraps(function)

@@ -120,7 +120,7 @@ def _row_corpus(data: TaskInput, applied: ChatTemplate | None) -> Corpus:
         texts = [valid_unicode(text_of(row, *columns)) for row in rows]
         texts = list(map(applied.end_earlier_answers, texts)) if applied else texts
         encodings = tokenize_prefixes(tokenizer, texts, data.seq_len)
-        return list(map(encode_text, rows, texts, (each.ids for each in encodings)))
+        return list(map(encode_text, rows, texts, (each.ids for each in encodings), strict=False))
 
     splits = encode_text_column(data, encode, columns, "formatted", applied and tokenizer.chat_template)
     corpus = task_corpus(data, splits, "preformatted text", columns)

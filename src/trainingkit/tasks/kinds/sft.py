@@ -111,7 +111,9 @@ class ConvertingEncoder:
         starts = range(0, len(branches), BATCH_ROWS)
         encoded = (result for start in starts for result in self.encode(branches[start : start + BATCH_ROWS]))
         return [
-            _merge_branches(list(map(self._check_questions, each.chats, islice(encoded, len(each.chats)))), each)
+            _merge_branches(
+                list(map(self._check_questions, each.chats, islice(encoded, len(each.chats)), strict=False)), each
+            )
             for _, each in rows
         ]
 

@@ -70,7 +70,7 @@ class TextClassification(Task):
 
         def encode(rows: Sequence[Row]) -> list[EncodedRow | DroppedRow]:
             results = token_rows(rows) if token_rows else _tokenize(data, rows, inputs)
-            return list(map(_attach_label, results, (_class_name(row, label, declared) for row in rows)))
+            return list(map(_attach_label, results, (_class_name(row, label, declared) for row in rows), strict=False))
 
         def advise(path: str) -> str:
             settings = {f"{argument}_column": columns[0] for argument, columns in inputs.items()}

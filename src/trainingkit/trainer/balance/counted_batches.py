@@ -140,12 +140,12 @@ class CountedBatches:
                 expected="a smaller batch",
                 next_step="Lower batch.size, and raise step.accumulate by the same factor.",
             )
-        self._limits = list(map(min, limits, self._limits))
+        self._limits = list(map(min, limits, self._limits, strict=False))
         self._deal()
         return lowered
 
     def _deal(self) -> None:
-        limits = list(map(min, self._limits, self._fitting))
+        limits = list(map(min, self._limits, self._fitting, strict=False))
         if sum(limits) < self.global_batch:
             limits = self._limits  # A rank has run out of memory, so the others must try more than is known to fit.
         self.next_sizes = self._split(self._speeds, limits, self._required)

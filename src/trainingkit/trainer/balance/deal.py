@@ -108,7 +108,7 @@ def deal(
     shares: list[list[int]] = [[] for _ in ranks]
     ends = [speed.fixed_s - lead for speed, lead in zip(speeds, leads or [0.0] * len(speeds), strict=True)]
     for sample in sorted(range(len(costs)), key=lambda each: -sizes[each]):
-        after = list(map(operator.add, ends, by_sample[sample]))
+        after = list(map(operator.add, ends, by_sample[sample], strict=False))
         rank = after.index(min(after))
         shares[rank].append(sample)
         ends[rank] = after[rank]
@@ -176,7 +176,7 @@ def next_leads(
     hosts: Hosts = (),
 ) -> tuple[float, ...]:
     """Return each rank's head start over the slowest rank in the next step, in seconds and capped at `slack_s`."""
-    ends = list(map(operator.sub, _rank_seconds(shares, costs, speeds), leads))
+    ends = list(map(operator.sub, _rank_seconds(shares, costs, speeds), leads, strict=False))
     for host in hosts:
         host_end = max(ends[rank] for rank in host)
         for rank in host:

@@ -168,7 +168,7 @@ class StageFit:
             session.record_decision(0, HEAD_SHARE_CHOICE, share, "the head runs only for tokens that have a label")
         if not isinstance(self._recipe.balance, str):
             return [None, share]
-        if is_new or (self._recipe.lora.rank and any(map(operator.gt, cuts, fitting))):
+        if is_new or (self._recipe.lora.rank and any(map(operator.gt, cuts, fitting, strict=False))):
             earlier, limits = limits, self._memory.block_limits(capacities)
             if earlier or min(limits) < blocks:
                 record_block_limits(session.run, limits, step=0, reason="estimated from the model and the free memory")

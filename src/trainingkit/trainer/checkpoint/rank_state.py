@@ -148,7 +148,7 @@ def find_newest_weights(snapshot: SnapshotStatus) -> str:
     """Return the prefix of the weights that the snapshot's run has evaluated."""
     try:
         state = read_state(snapshot.path, 0)
-    except (OSError, TrainingKitError):  # With separate disks, this host may lack the state of rank 0.
+    except OSError, TrainingKitError:  # With separate disks, this host may lack the state of rank 0.
         return "model/"
     return locate_model(state, _intact_ranks(snapshot))
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass, field
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import torch
 
@@ -35,14 +35,12 @@ from trainingkit.trainer.state.update import clear_gradients
 MAX_RETRY_BYTES = 256 << 20
 """The limit on the micro-batches kept for a retry, not counting the last one, which the loop holds anyway."""
 
-Part = TypeVar("Part")
-
 
 class StartOver(Exception):
     """Asks the `Accumulator` to discard this rank's gradient, none of which was sent, and to compute it again."""
 
 
-class GradientSource(Protocol[Part]):
+class GradientSource[Part](Protocol):
     """Computes one rank's gradient. It neither judges the step nor updates the model."""
 
     def plan(self, accumulator: Accumulator) -> None:

@@ -11,7 +11,7 @@ import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import torch
 from torch import nn
@@ -43,8 +43,6 @@ LACK_OF_MEMORY = "a lack of memory"
 """The value of `kit.stopped` if a sample fits on no rank."""
 MAX_UNLOCATED_OVERFLOWS = 3
 """Consecutive steps that overflow in no identifiable module, after which the whole model runs in fp32."""
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True)
@@ -474,7 +472,7 @@ class OutOfMemoryCatcher:
         """Start a new step."""
         self.caught = False
 
-    def run(self, function: Callable[..., T], *args: Any) -> T | None:
+    def run[T](self, function: Callable[..., T], *args: Any) -> T | None:
         """Return `function(*args)`, or None if this or an earlier call in the step ran out of memory."""
         if self.caught:
             return None

@@ -20,7 +20,7 @@ import math
 import signal
 import time
 from collections.abc import Callable, Generator, Iterable, Iterator
-from typing import Any, TypeVar
+from typing import Any
 
 from torch.utils.data import DistributedSampler
 
@@ -51,7 +51,6 @@ FIRST_STEP_WAIT_S = 30.0
 TOO_FEW_WORKERS = "a lack of workers"
 """The value of `kit.stopped` if no worker has joined in time."""
 
-T = TypeVar("T")
 _END = object()
 
 
@@ -114,7 +113,7 @@ class MembershipChanges:
         """Download the state of a running job, wait to be admitted, and build this worker's `Runtime`."""
         self._worker.join()
 
-    def run(self, operation: Callable[[], T], otherwise: Callable[[], T]) -> T:
+    def run[T](self, operation: Callable[[], T], otherwise: Callable[[], T]) -> T:
         """Run a collective operation, such as an evaluation, recovering from lost workers. It must return JSON values.
 
         Args:

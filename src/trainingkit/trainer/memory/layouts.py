@@ -210,7 +210,7 @@ class LayoutComparison:
     def _replicas(
         self, hosts: Sequence[Sequence[Device]], link: SlowestLink, gpus_per_worker: Sequence[int]
     ) -> Candidate | None:
-        workers_by_host = list(map(_group_by_worker, hosts, gpus_per_worker))
+        workers_by_host = list(map(_group_by_worker, hosts, gpus_per_worker, strict=False))
         workers = [gpus for host in workers_by_host for gpus in host]
         memory = self._memory(len(workers))
         capacities = [gpus[0].capacity for gpus in workers]

@@ -81,7 +81,7 @@ class ModelCosts:
             excerpt = getattr(corpus.train, "excerpt", None) or corpus.train
             try:
                 sizes = [(sample_length(read_samples(excerpt, np.zeros(1), [0])[0]),) * 2]
-            except (DataError, ZeroDivisionError):  # The loader reports it.
+            except DataError, ZeroDivisionError:  # The loader reports it.
                 return None
         passes = recipe.step.accumulate
         flops = statistics.fmean(self.time.cost(*size) for size in sizes)

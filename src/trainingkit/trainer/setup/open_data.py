@@ -85,7 +85,7 @@ def saved_data_info(run: RunFolder) -> DataInfo | None:
         values = json.loads((run.root / PREPROCESSING_FOLDER / DATA_INFO).read_bytes())
         values.update({key: tuple(value) for key, value in values.items() if isinstance(value, list)})
         return DataInfo(**{key: values[key] for key in known & values.keys()})
-    except (OSError, ValueError, TypeError, AttributeError):
+    except OSError, ValueError, TypeError, AttributeError:
         return None
 
 

@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
 from types import FrameType
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import torch
 from torch.distributed import ProcessGroup
@@ -30,7 +30,6 @@ from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.sync.control import ControlSum, max_over_ranks, round_timings
 from trainingkit.trainer.loss import mean_loss
 
-T = TypeVar("T")
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1)
 STOP_FILE_POLL_S = 0.25
 """Seconds between checks for the stop file, which can be slow on a network file system."""
@@ -298,7 +297,7 @@ class Collectives:
         """Return the smallest count of all ranks."""
         return -int(self.max([-count])[0])
 
-    def gather(self, value: T, *, doing: str) -> list[T]:
+    def gather[T](self, value: T, *, doing: str) -> list[T]:
         """Return the values of all ranks in rank order. `doing` names the operation in error messages."""
         return on_all_ranks(self._group(), lambda: value, doing=doing)
 

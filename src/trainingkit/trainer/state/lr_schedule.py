@@ -350,7 +350,7 @@ class ScriptSchedule:
         try:
             self._scheduler.step()
             is_valid = all(float(group["lr"]) >= 0 for group in self._optimizer.param_groups)
-        except (ArithmeticError, LookupError, TypeError, ValueError):
+        except ArithmeticError, LookupError, TypeError, ValueError:
             is_valid = False
         if not is_valid:
             self._set_group_settings(before)

@@ -11,7 +11,7 @@ import dataclasses
 import math
 import time
 from collections.abc import Callable
-from typing import Any, Protocol, TypeVar
+from typing import Any, Protocol
 
 import torch
 from torch import nn
@@ -41,7 +41,6 @@ TYPICAL_TOKENS = 256
 """The assumed mean length of samples that have no fixed length."""
 MIN_GPU_TUNING_S = 60.0
 """The tuning budget of a short run on a GPU, whose trials include compiling kernels."""
-T = TypeVar("T")
 
 
 class RunChoice(Protocol):
@@ -252,7 +251,7 @@ class _RunTuner:
             self._budget.run_s = self._run_s or self._budget.run_s
         return self._run_s
 
-    def _try_trial(self, trial: Callable[[], T]) -> T | None:
+    def _try_trial[T](self, trial: Callable[[], T]) -> T | None:
         """Run a trial and return None if it fails, so that an out-of-memory trial does not prevent training."""
         try:
             return trial()

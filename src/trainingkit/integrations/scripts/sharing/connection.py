@@ -12,7 +12,7 @@ import os
 import socket
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from pydantic import TypeAdapter
 
@@ -24,8 +24,6 @@ from trainingkit.launch.sharing.file_stream import read_line, write_lines
 CONNECT_S = 1800.0
 FLAG = TypeAdapter(bool)
 TEXT = TypeAdapter(str)
-
-T = TypeVar("T")
 
 
 class Connection:
@@ -56,11 +54,11 @@ class Connection:
         """Send one line per value."""
         write_lines(self._socket, *values)
 
-    def read(self, schema: TypeAdapter[T]) -> T:
+    def read[T](self, schema: TypeAdapter[T]) -> T:
         """Read one line."""
         return read_line(self._stream, schema)
 
-    def read_list(self, schema: TypeAdapter[T | None]) -> Iterator[T]:
+    def read_list[T](self, schema: TypeAdapter[T | None]) -> Iterator[T]:
         """Yield the items of a list."""
         while (item := self.read(schema)) is not None:
             yield item

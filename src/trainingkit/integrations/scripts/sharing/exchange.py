@@ -31,7 +31,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from pydantic import TypeAdapter
 
@@ -69,11 +69,10 @@ _CHANGE: TypeAdapter[Change | None] = TypeAdapter(Change | None)
 _NAME: TypeAdapter[str | None] = TypeAdapter(str | None)
 _PIECE = TypeAdapter(tuple[Stamp, int])
 
-Copy = TypeVar("Copy", bound=LocalCopy)
 Actions = dict[str, Callable[..., None]]
 
 
-class FileExchange(abc.ABC, Generic[Copy]):
+class FileExchange[Copy: LocalCopy](abc.ABC):
     """One launcher's part in the exchange, for one start of the job.
 
     Args:

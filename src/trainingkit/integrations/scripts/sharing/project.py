@@ -117,6 +117,6 @@ def _ask_git(folder: Path, *arguments: str) -> set[Path] | None:
     """Return the paths that a git command prints, or None if it fails or git is not installed."""
     try:
         output = subprocess.run(["git", *arguments], cwd=folder, capture_output=True, check=True).stdout
-    except (OSError, subprocess.CalledProcessError):
+    except OSError, subprocess.CalledProcessError:
         return None
     return {folder / os.fsdecode(name) for name in output.split(b"\0") if name}

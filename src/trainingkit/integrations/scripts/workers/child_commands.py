@@ -115,7 +115,7 @@ def has_training_code(file: Path) -> bool:
     """Return whether a module names a process group, a trainer or `attach`. Comments and strings do not count."""
     try:
         tree = ast.parse(file.read_bytes())
-    except (OSError, SyntaxError, ValueError):
+    except OSError, SyntaxError, ValueError:
         return False
     return any(map(_names_training, ast.walk(tree)))
 

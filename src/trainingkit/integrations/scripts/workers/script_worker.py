@@ -108,7 +108,7 @@ def uses_attach(script: Path) -> bool:
     """Return whether a script has code that calls or imports `attach`. Comments and strings do not count."""
     try:
         tree = ast.parse(script.read_bytes(), script)
-    except (SyntaxError, ValueError):  # Running the script reports the error.
+    except SyntaxError, ValueError:  # Running the script reports the error.
         return False
     return any(map(refers_to_attach, ast.walk(tree)))
 

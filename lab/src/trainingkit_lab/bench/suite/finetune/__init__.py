@@ -319,7 +319,7 @@ def _resident_bytes(pid: int) -> int:
         root = psutil.Process(pid)
         together = sum(each.memory_info().rss for each in (root, *root.children(recursive=True)))
         peak = re.search(rb"VmHWM:\s*(\d+) kB", Path(f"/proc/{pid}/status").read_bytes())
-    except (psutil.Error, OSError):  # a process has just ended
+    except psutil.Error, OSError:  # a process has just ended
         return 0
     return max(together, 1024 * int(peak[1]) if peak else 0)
 

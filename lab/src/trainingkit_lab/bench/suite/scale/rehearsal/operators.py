@@ -157,7 +157,7 @@ class HollowTensors:
             return False
         try:
             layouts = self._infer(operator, args, kwargs)
-        except (NotImplementedError, RuntimeError):  # Its result depends on the values, which are real.
+        except NotImplementedError, RuntimeError:  # Its result depends on the values, which are real.
             return False
         return any(
             each.dtype in MODEL_DTYPES and each.shape.numel() * each.dtype.itemsize >= MIN_HOLLOW_BYTES
