@@ -84,8 +84,8 @@ clean: ## remove .venv, build output and caches, but not your runs
 	find . -name __pycache__ -type d -not -path './runs/*' -prune -exec rm -rf {} +
 
 $(BIN)/python:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 11))' || \
-	  { echo "Python 3.11 or newer is needed, found: $$($(PYTHON) --version). Choose one: make PYTHON=python3.12"; exit 1; }
+	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' || \
+	  { echo "Python 3.15 or newer is needed, found: $$($(PYTHON) --version). Choose one: make PYTHON=python3.15"; exit 1; }
 	@echo "== virtual environment in $(VENV)"
 	@$(PYTHON) -m venv $(VENV)
 
@@ -102,7 +102,7 @@ $(VENV)/.dev: pyproject.toml lab/pyproject.toml constraints.txt | $(BIN)/python
 # PyTorch's, which is compiled in the background while the other packages install.
 define install
 	@echo "== installing PyTorch (some hundred MB on the first time)"
-	@$(PIP) torch==2.13.0
+	@$(PIP) torch
 	@echo "== installing $(2)"
 	@$(BIN)/python -m compileall -q $(VENV)/lib/python3*/site-packages/torch >/dev/null 2>&1 & $(PIP) --quiet --editable '.[$(1)]' && wait
 endef

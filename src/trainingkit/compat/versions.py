@@ -16,10 +16,10 @@ from packaging.version import InvalidVersion, Version
 from trainingkit.core.errors import ConfigError
 
 NEWEST_TESTED = {
-    "torch": "2.13",
+    "torch": "2.16",
     "transformers": "5.27",
     "peft": "0.22",
-    "trl": "1.20",
+    "trl": "1.21",
     "accelerate": "1.16",
     "lightning": "2.6",
     "pytorch-lightning": "2.6",
