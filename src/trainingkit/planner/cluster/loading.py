@@ -20,7 +20,7 @@ from trainingkit.core import toml
 from trainingkit.core.choices import match_choice
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.registry import unknown_name_error
-from trainingkit.core.section import S, Section, check
+from trainingkit.core.section import Section, check
 from trainingkit.core.units import (
     parse_count,
     parse_device_gib,
@@ -252,7 +252,7 @@ def _parse_tflops(rate: Any, field: str) -> Any:
     return parse_count(re.sub(r"(?i)\s*t(?:era)?flops?(?:/s)?$", "", rate), field=field)
 
 
-def _validate(section: type[S], values: Mapping[str, Any], field: str) -> S:
+def _validate[S: Section](section: type[S], values: Mapping[str, Any], field: str) -> S:
     """Validate a section, pointing errors to the documentation of cluster files."""
     try:
         return check(section, values, field=field)
