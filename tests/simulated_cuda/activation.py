@@ -72,7 +72,20 @@ class _InductorLoader(SourceFileLoader):
         replace_inductor(module)
 
 
-_LOADERS = {"torch": _TorchLoader, "bitsandbytes": _BitsandbytesLoader, "torch._inductor.compile_fx": _InductorLoader}
+class _OverridesLoader(SourceFileLoader):
+    """Imports PyTorch's registry of kernels written in Python, and keeps them from taking the CUDA dispatch key."""
+
+    def exec_module(self, module: ModuleType) -> None:
+        super().exec_module(module)
+        vars(module)["_register_all_overrides"] = lambda: None
+
+
+_LOADERS = {
+    "torch": _TorchLoader,
+    "torch._native.registry": _OverridesLoader,
+    "torch._inductor.compile_fx": _InductorLoader,
+    "bitsandbytes": _BitsandbytesLoader,
+}
 
 
 class _TorchFinder:

@@ -2,18 +2,22 @@
 
 from __future__ import annotations
 
+import ctypes
 import fcntl
 import hashlib
 import importlib.metadata
 import os
 import shutil
 import subprocess
+import sys
 import tempfile
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
+from simulated_cuda import cuda_symbols
+
 SOURCES = Path(__file__).with_name("native")
-CORE = ("ordering.cpp", "hazards.cpp", "reporting.cpp")
+CORE = ("ordering.cpp", "hazards.cpp", "reporting.cpp", "cuda_libraries.cpp")
 """These do not include PyTorch's headers, so optimizing them takes little time."""
 
 
@@ -26,9 +30,23 @@ def torch_folder() -> Path:
     return Path(str(importlib.metadata.distribution("torch").locate_file("torch")))
 
 
-def torch_supports_gpus() -> bool:
-    """Return whether PyTorch has its own kernels under the CUDA dispatch key."""
-    return any((torch_folder() / "lib" / f"libtorch_{name}.so").exists() for name in ("cuda", "hip"))
+def simulation_obstacle() -> str | None:
+    """Return why this machine's tests cannot or should not use the simulated device, or None if they can."""
+    if (torch_folder() / "lib/libtorch_hip.so").exists():
+        return "the simulated device needs a CPU or CUDA build of PyTorch"
+    if _has_real_gpu():
+        return "set CUDA_VISIBLE_DEVICES= to use the simulated device instead of the real GPU"
+    return None
+
+
+def _has_real_gpu() -> bool:
+    try:
+        ctypes.CDLL("libcuda.so.1")
+    except OSError:
+        return False
+    # This process must not import torch before the choice is made.
+    probe = "import sys, torch; sys.exit(not torch.cuda.is_available())"
+    return subprocess.run([sys.executable, "-c", probe], capture_output=True, check=False).returncode == 0
 
 
 def build_library() -> Path:
@@ -47,7 +65,7 @@ def build_library() -> Path:
 
 def _content_hash() -> str:
     digest = hashlib.sha256(f"{torch_folder().resolve()} {importlib.metadata.version('torch')}".encode())
-    for path in (Path(__file__), *sorted(SOURCES.iterdir())):
+    for path in (Path(__file__), Path(cuda_symbols.__file__), *sorted(SOURCES.iterdir())):
         digest.update(path.read_bytes())
     return digest.hexdigest()[:16]
 
@@ -72,9 +90,26 @@ def _compile(library: Path) -> None:
             jobs.append(threads.submit(_run_compiler, folder, *flags, "-c", unit))
         for job in jobs:
             job.result()
-        libraries = (f"-L{torch}/lib", f"-Wl,-rpath,{torch}/lib", "-ltorch_cpu", "-lc10")
-        _run_compiler(folder, "-shared", "core.o", "bindings.o", *libraries, "-o", "library.so")
+        _link(folder, torch / "lib")
+        (folder / "libc10_cuda.so").replace(library.with_name("libc10_cuda.so"))
         (folder / "library.so").replace(library)
+
+
+def _link(folder: Path, torch_libraries: Path) -> None:
+    """Link library.so under the SONAME of libtorch_cuda.so, with an empty libc10_cuda.so as a dependency.
+
+    The dynamic loader loads each SONAME once, so a CUDA build that is imported later does not load its own two.
+    """
+    (folder / "empty.cpp").touch()
+    _run_compiler(folder, "-shared", "empty.cpp", "-Wl,-soname,libc10_cuda.so", "-o", "libc10_cuda.so")
+    (folder / "placeholders.cpp").write_text(cuda_symbols.placeholder_source(torch_libraries))
+    _run_compiler(folder, "-std=c++20", "-fPIC", f"-I{SOURCES}", "-c", "placeholders.cpp")
+    _run_compiler(
+        folder,
+        *("-shared", "core.o", "bindings.o", "placeholders.o", "-Wl,-soname,libtorch_cuda.so", "-o", "library.so"),
+        *("-Wl,--no-as-needed", "libc10_cuda.so", "-Wl,-rpath,$ORIGIN"),
+        *(f"-L{torch_libraries}", f"-Wl,-rpath,{torch_libraries}", "-ltorch_cpu", "-lc10"),
+    )
 
 
 def _run_compiler(folder: Path, *arguments: str) -> None:

@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from simulated_cuda.activation import activate_on_import
-from simulated_cuda.build import BuildError, build_library, torch_supports_gpus
+from simulated_cuda.build import BuildError, build_library, simulation_obstacle
 from simulated_cuda.hazards import LOG_VARIABLE, take_hazards
 from simulated_cuda.library import LIBRARY_VARIABLE, is_active
 
@@ -30,15 +30,15 @@ def pytest_addoption(parser: pytest.Parser) -> None:
 @pytest.hookimpl(tryfirst=True)
 def pytest_load_initial_conftests(early_config: pytest.Config) -> None:
     """Start the simulation if the session needs it, or remember why it is unavailable."""
-    if torch_supports_gpus():
-        early_config.stash[_UNAVAILABLE] = "the simulated device needs the CPU build of PyTorch"
-    elif is_active() or selects_only_gpu_tests(early_config.known_args_namespace.markexpr):
+    if not (is_active() or selects_only_gpu_tests(early_config.known_args_namespace.markexpr)):
+        early_config.stash[_UNAVAILABLE] = "pass -m gpu to use the simulated device"
+    elif not is_active() and (obstacle := simulation_obstacle()):
+        early_config.stash[_UNAVAILABLE] = obstacle
+    else:
         try:
             _start_simulation(early_config, Path(os.environ.get(LIBRARY_VARIABLE) or build_library()))
         except (BuildError, OSError) as error:
             early_config.stash[_UNAVAILABLE] = f"the simulated device cannot be built: {error}"
-    else:
-        early_config.stash[_UNAVAILABLE] = "pass -m gpu to use the simulated device"
 
 
 def selects_only_gpu_tests(expression: str) -> bool:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-from types import SimpleNamespace
 from typing import Any
 
 import torch
@@ -19,14 +18,8 @@ def patch_process_groups() -> None:
     """Give every new process group the backend of native/collectives.cpp for device tensors."""
     native().register_collectives()
     c10d._new_process_group_helper = _new_group
-    torch._C._distributed_c10d.Backend.get_error = _get_error
     torch.cuda.nccl.version = lambda: (2, 29, 0)
-    torch.distributed.Logger.set_runtime_stats_and_log = lambda self: None  # DDP has no CUDA timer in a CPU build.
-
-
-def _get_error(_backend: Any) -> SimpleNamespace:
-    """Imitate `ProcessGroupNCCL.get_error`, except that one overdue kernel marks all of the process's groups."""
-    return SimpleNamespace(name="TIMEOUT" if native().count_overdue_kernels() else "SUCCESS")
+    torch.distributed.Logger.set_runtime_stats_and_log = lambda self: None  # DDP's timer is in libtorch_cuda.
 
 
 def _new_group(size: int, rank: int, ranks: list[int], backend: str, *args: Any, **kwargs: Any) -> tuple[Any, Any]:

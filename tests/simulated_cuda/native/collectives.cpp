@@ -167,6 +167,11 @@ class DeviceBackend final : public Backend {
     communicator_->timeout = timeout;
   }
 
+  // PyTorch's watchdog records this for one group. Here, one overdue kernel marks all of the process's groups.
+  ErrorType getError() override {
+    return name_ == "nccl" && Communicator::overdueKernels > 0 ? ErrorType::TIMEOUT : ErrorType::SUCCESS;
+  }
+
   void abort() override {
     if (name_ != "nccl") return;
     report(Kind::Abort, {getGroupUid()});
@@ -213,15 +218,15 @@ class DeviceBackend final : public Backend {
     });
   }
 
-  WorkPtr _allgather_base(Tensor& output, Tensor& input, const AllgatherOptions& options) override {
+  WorkPtr all_gather_single(Tensor& output, Tensor& input, const AllgatherOptions& options) override {
     return run("allgather", {asPassed(output)}, {asPassed(input)}, options.asyncOp,
-               [&](Tensors& out, Tensors& in) { return gloo_->_allgather_base(out[0], in[0], options); });
+               [&](Tensors& out, Tensors& in) { return gloo_->all_gather_single(out[0], in[0], options); });
   }
 
-  WorkPtr allgather_into_tensor_coalesced(Tensors& outputs, Tensors& inputs, const AllgatherOptions& options) override {
+  WorkPtr all_gather_single_coalesced(Tensors& outputs, Tensors& inputs, const AllgatherOptions& options) override {
     requireNccl("allgather_coalesced");
     return run("allgather", outputs, inputs, options.asyncOp,
-               [&](Tensors& out, Tensors& in) { return gloo_->allgather_into_tensor_coalesced(out, in, options); });
+               [&](Tensors& out, Tensors& in) { return gloo_->all_gather_single_coalesced(out, in, options); });
   }
 
   WorkPtr gather(TensorLists& outputs, Tensors& inputs, const GatherOptions& options) override {
@@ -238,21 +243,21 @@ class DeviceBackend final : public Backend {
     });
   }
 
-  WorkPtr _reduce_scatter_base(Tensor& output, Tensor& input, const ReduceScatterOptions& options) override {
+  WorkPtr reduce_scatter_single(Tensor& output, Tensor& input, const ReduceScatterOptions& options) override {
     return run("reduce_scatter", {asPassed(output)}, {asPassed(input)}, options.asyncOp,
-               [&](Tensors& out, Tensors& in) { return gloo_->_reduce_scatter_base(out[0], in[0], options); });
+               [&](Tensors& out, Tensors& in) { return gloo_->reduce_scatter_single(out[0], in[0], options); });
   }
 
-  WorkPtr reduce_scatter_tensor_coalesced(Tensors& outputs, Tensors& inputs,
+  WorkPtr reduce_scatter_single_coalesced(Tensors& outputs, Tensors& inputs,
                                           const ReduceScatterOptions& options) override {
     return run("reduce_scatter", outputs, inputs, options.asyncOp,
-               [&](Tensors& out, Tensors& in) { return gloo_->reduce_scatter_tensor_coalesced(out, in, options); });
+               [&](Tensors& out, Tensors& in) { return gloo_->reduce_scatter_single_coalesced(out, in, options); });
   }
 
-  WorkPtr alltoall_base(Tensor& output, Tensor& input, std::vector<int64_t>& outputSplits,
-                        std::vector<int64_t>& inputSplits, const AllToAllOptions& options) override {
+  WorkPtr all_to_all_single(Tensor& output, Tensor& input, std::vector<int64_t>& outputSplits,
+                            std::vector<int64_t>& inputSplits, const AllToAllOptions& options) override {
     return run("alltoall", {output}, {input}, options.asyncOp, [&](Tensors& out, Tensors& in) {
-      return gloo_->alltoall_base(out[0], in[0], outputSplits, inputSplits, options);
+      return gloo_->all_to_all_single(out[0], in[0], outputSplits, inputSplits, options);
     });
   }
 
@@ -345,10 +350,6 @@ void wrapBackend(c10::intrusive_ptr<ProcessGroup> group, std::string name, int64
 }
 
 }  // namespace
-
-extern "C" int count_overdue_kernels() {
-  return Communicator::overdueKernels;
-}
 
 extern "C" void register_collectives() {
   static auto* library =

@@ -126,6 +126,10 @@ struct Guard final : c10::impl::DeviceGuardImplInterface {
     if (handle) streamWait(indexOf(stream), readEvent(handle).work);
   }
 
+  void waitStream(const Stream& waiter, const Stream& source) const override {
+    streamWait(indexOf(waiter), streamClock(indexOf(source)));
+  }
+
   // The first query of unfinished work fails, so that callers see both answers and polling loops still end.
   bool queryEvent(void* handle) const override {
     if (!handle) return true;
