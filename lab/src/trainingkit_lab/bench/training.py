@@ -21,6 +21,7 @@ from trainingkit.cluster.messages import max_over_ranks
 from trainingkit.config.recipe import Recipe, load_recipe
 from trainingkit.core.exitcodes import INTERRUPTED
 from trainingkit.core.files import write_atomic
+from trainingkit.core.records import Record
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.data.batch import eval_batches
 from trainingkit.data.contract import Corpus
@@ -31,7 +32,7 @@ from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.lr_schedule import RecipeSchedule
 from trainingkit.trainer.state.rng import seed_all
 from trainingkit.trainer.trainer import Trainer
-from trainingkit_lab.bench.workers import RecordT, run_records
+from trainingkit_lab.bench.workers import run_records
 
 ENDLESS_STEPS = 1_000_000
 """A value for `run.steps` that no benchmark reaches."""
@@ -133,7 +134,7 @@ def decoder_recipe(folder: Path, name: str, overrides: dict[str, Any], *, model:
     return load_recipe("default", [f"{key}={value}" for key, value in values.items()])
 
 
-def own_records(kit: Kit, kind: type[RecordT]) -> list[RecordT]:
+def own_records[RecordT: Record](kit: Kit, kind: type[RecordT]) -> list[RecordT]:
     """Return the records of one kind that this rank has written."""
     return run_records(kit.session.run, kind, kit.session.rank)
 

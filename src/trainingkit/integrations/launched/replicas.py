@@ -348,7 +348,7 @@ class _Replica:
 
     def shares_weights(self, parameters: Iterable[torch.Tensor]) -> bool:
         """Return whether DDP exchanges the gradient of any of these parameters."""
-        return not self.parameters.keys().isdisjoint(parameters)
+        return any(parameter in self.parameters for parameter in parameters)
 
     def is_updated_by(self, optimizer: Optimizer) -> bool:
         """Return whether the optimizer has a gradient for this model."""

@@ -35,7 +35,7 @@ def quantize_row(x, factors, codes, scales, stride, columns, step, rounder):
         values = rotated_tile(x + row * stride, factors, start + tl.arange(0, LANES), columns)
         largest = tl.maximum(largest, values.to(tl.int32, bitcast=True) & 0x7FFFFFFF)  # NaN is the largest integer.
         start += LANES
-    scale = tl.max(largest, axis=0).to(tl.float32, bitcast=True) * step
+    scale = tl.max(largest, axis=0).to(tl.float32, bitcast=True) * step  # pyright: ignore[reportAttributeAccessIssue]
     tl.store(scales + row, scale)
     inverse = tl.div_rn(1.0, scale)
     start = columns * 0
