@@ -32,7 +32,9 @@ from ranks import stacks
 from ranks.commands import parse_command
 from ranks.faults import Fault
 from ranks.forking import Child
+from ranks.pidfd import pidfd_open
 from ranks.processes import PRELOAD, shared_zygote
+from trainingkit.core.system import memfd_create
 
 COMMAND = (sys.executable, "-m", "trainingkit")
 MARKER = "RANKS_CLI_RUN"
@@ -152,7 +154,7 @@ def start_cli(
         "COLUMNS": "200",
     }
     environment |= {planned.VARIABLE: planned.to_text(faults), MARKER: marker} | dict(env or {})
-    out, err = os.memfd_create("stdout"), os.memfd_create("stderr")
+    out, err = memfd_create("stdout"), memfd_create("stderr")
     process = _start([*command, *arguments], str(cwd), environment, out, err, fresh)
     run = CliRun(process, marker, out, err, Path(cwd))
     _RUNS.add(run)
@@ -210,7 +212,7 @@ def _wait_if_exiting(pid: int) -> None:
     with contextlib.suppress(OSError, IndexError):
         flags = int(Path(f"/proc/{pid}/stat").read_bytes().rpartition(b")")[2].split()[6])
         if flags & _PF_EXITING:
-            poller, descriptor = select.poll(), os.pidfd_open(pid)
+            poller, descriptor = select.poll(), pidfd_open(pid)
             poller.register(descriptor, select.POLLIN)
             poller.poll(1000 * EXIT_S)
             os.close(descriptor)

@@ -16,6 +16,7 @@ from typing import IO, Any
 
 from ranks.commands import Command, parse_command
 from ranks.lifeline import die_with_parent
+from ranks.pidfd import pidfd_open
 
 _PR_SET_CHILD_SUBREAPER = 36
 _OUTPUT = (1, 2)
@@ -43,7 +44,7 @@ class Child:
     def wait(self, timeout: float | None = None) -> int:
         """Wait for the process to exit, and return its exit code."""
         if self.poll() is None:
-            watch = os.pidfd_open(self.pid)
+            watch = pidfd_open(self.pid)
             try:
                 ended = wait([watch], timeout)
             finally:

@@ -18,6 +18,7 @@ from typing import Any
 
 from ranks.commands import ROOM
 from ranks.forking import Forker
+from ranks.pidfd import pidfd_open, pidfd_send_signal
 from ranks.polling import until
 
 START_S = 280.0
@@ -121,7 +122,7 @@ class Worker:
         self._log = log
         self._log_start = 0
         self._status = status
-        self._pidfd = os.pidfd_open(pid)
+        self._pidfd = pidfd_open(pid)
 
     def begin(self, job: object) -> None:
         """Send a job. A worker that died while idle raises OSError."""
@@ -163,7 +164,7 @@ class Worker:
     def signal(self, number: signal.Signals) -> None:
         """Send a signal to the process if it still exists."""
         with contextlib.suppress(ProcessLookupError):
-            signal.pidfd_send_signal(self._pidfd, number)
+            pidfd_send_signal(self._pidfd, number)
 
     def has_ended(self) -> bool:
         """Return whether the process has exited, without reaping it."""

@@ -16,6 +16,7 @@ import psutil
 import pytest
 
 from ranks import Context, DeadlineExpired, Fault, InjectedFault, Pool, RankFailed, until
+from ranks.pidfd import pidfd_open
 from ranks.worker import RETIRE_THREADS
 from support.process_state import wait_until_blocked
 
@@ -243,7 +244,7 @@ def test_deadline_error_names_a_stopped_rank(pool: Pool, settled: None) -> None:
 def test_a_worker_that_died_while_idle_is_replaced(pool: Pool) -> None:
     pool.run(total, 2, 1.0)
     victim = pool.pids()[0]
-    watch = os.pidfd_open(victim)
+    watch = pidfd_open(victim)
     os.kill(victim, signal.SIGKILL)
     assert wait([watch], 5.0), "the worker did not end"
     os.close(watch)
