@@ -230,3 +230,22 @@ def train_with_torch(context: Context, layout: str, device: str) -> list[float]:
 def test_pytorch_parallelism_has_no_hazards_and_matches_the_cpu(pool: Pool, layout: str) -> None:
     assert pool.run(train_with_torch, 4, layout, "cuda") == pool.run(train_with_torch, 4, layout, "cpu")
     assert take_hazards() == []
+
+
+def misuse_nccl(context: Context) -> list[str]:
+    """Use another rank's GPU, and then an aborted group. Return the group's errors before and after the abort."""
+    group = dist.new_group(backend="nccl")
+    own, other = torch.device("cuda", context.rank), torch.device("cuda", 1 - context.rank)
+    backend = group._get_backend(own)
+    with pytest.raises(RuntimeError, match=f"Expected tensor on {own}"):
+        dist.all_reduce(torch.ones(1, device=other), group=group)
+    before = backend.get_error().name
+    backend.abort()
+    with pytest.raises(RuntimeError, match="aborted"):
+        dist.all_reduce(torch.ones(1, device=own), group=group)
+    return [before, backend.get_error().name]
+
+
+@pytest.mark.gpu(2)
+def test_nccl_group_refuses_another_gpu_and_use_after_an_abort(pool: Pool) -> None:
+    assert pool.run(misuse_nccl, 2) == [["SUCCESS", "COMM_ERROR"]] * 2

@@ -35,18 +35,24 @@ TensorLists wrap(const Tensors& tensors) {
   return tensors.empty() ? TensorLists{} : TensorLists{tensors};
 }
 
-// What NCCL does where Gloo would raise an error. Sources are in NVIDIA/nccl, unless they are PyTorch's.
+// What NCCL does where Gloo would raise an error. Sources are in NVIDIA/nccl, or in PyTorch's c10d/nccl2.
 class Communicator {
  public:
   using Time = std::chrono::steady_clock;
 
-  explicit Communicator(std::chrono::milliseconds timeout) : timeout(timeout) {}
+  // A `defect` is the error with which initialization fails. A lazy communicator initializes in its first operation.
+  Communicator(std::chrono::milliseconds timeout, bool lazy, std::string defect)
+      : timeout(timeout), defect_(std::move(defect)), connected_(!lazy) {}
 
   std::atomic<std::chrono::milliseconds> timeout;
-  static inline std::atomic<int> overdueKernels = 0;
 
-  // PyTorch's NCCLComm::getNcclComm refuses an aborted communicator.
-  void requireUsable() const { TORCH_CHECK_WITH(DistBackendError, !aborted_, "NCCL communicator was aborted"); }
+  ErrorType error() const { return error_; }
+
+  void requireUsable() const {
+    TORCH_CHECK(defect_.empty(), defect_);
+    TORCH_CHECK(!aborted_, "NCCL communicator was aborted after a previous error");
+    TORCH_CHECK(error_ != ErrorType::TIMEOUT, "NCCL operation timed out");
+  }
 
   void finish(const WorkPtr& transfer, const Tensors& hostOutputs) {
     Time::time_point began = Time::now();
@@ -60,11 +66,11 @@ class Communicator {
 
   // A kernel spins until it sees the abort flag, and raises nothing (checkAbort in src/device/primitives.h).
   void hang(Time::time_point began, const Tensors& hostOutputs) {
-    // Initialization waits for all ranks without a timeout (src/bootstrap.cc). PyTorch's abort cannot reach a blocking
-    // communicator until then, and waits for the lock of a non-blocking one (NCCLComm::waitReady).
-    while (!connected_) std::this_thread::sleep_for(kPoll);
+    // Initialization waits for all ranks until the timeout, and no abort reaches it.
+    while (!connected_ && !isOverdue(began)) std::this_thread::sleep_for(kPoll);
+    TORCH_CHECK(connected_, "NCCL initialization timed out");
     ++spinningKernels_;
-    while (!aborted_ && Time::now() - began < timeout.load()) std::this_thread::sleep_for(kPoll);
+    while (!aborted_ && !isOverdue(began)) std::this_thread::sleep_for(kPoll);
     if (!aborted_) timeOut();
     --spinningKernels_;
     // An aborted kernel skips its copies (src/device/prims_simple.h). NaN would be noticed, so this is finite.
@@ -73,26 +79,42 @@ class Communicator {
 
   // An abort frees pinned memory, which waits for all kernels on the device (commFree in src/init.cc).
   void abort() {
+    if (isAborting_.exchange(true)) report(Kind::Hazard, {"two threads free one NCCL communicator"});
+    error_ = ErrorType::COMM_ERROR;
     aborted_ = true;
     while (spinningKernels_ > 0) std::this_thread::sleep_for(kPoll);
+    isAborting_ = false;
   }
 
  private:
   static constexpr std::chrono::milliseconds kPoll{5};
   static constexpr int kGarbage = 100;
 
-  // PyTorch's watchdog records the error, and by default ends the process (Watchdog::runLoop in ProcessGroupNCCL.cpp).
+  static std::string errorHandling() {
+    const char* mode = std::getenv("TORCH_NCCL_ASYNC_ERROR_HANDLING");
+    return mode ? mode : "3";
+  }
+
+  bool isOverdue(Time::time_point began) const { return Time::now() - began >= timeout.load(); }
+
+  // PyTorch's watchdog records the error. It then does nothing (0), aborts the communicator (2) or ends the process.
   void timeOut() {
-    const char* handling = std::getenv("TORCH_NCCL_ASYNC_ERROR_HANDLING");
-    if (!handling || std::string(handling) != "0") std::raise(SIGKILL);
-    ++overdueKernels;
+    error_ = ErrorType::TIMEOUT;
+    if (errorHandling_ == "2") {
+      aborted_ = true;
+    } else if (errorHandling_ != "0") {
+      std::raise(SIGKILL);
+    }
     while (!aborted_) std::this_thread::sleep_for(kPoll);
-    --overdueKernels;
   }
 
   static inline std::atomic<int> spinningKernels_ = 0;
-  std::atomic<bool> connected_ = false;
+  const std::string errorHandling_ = errorHandling();
+  const std::string defect_;
+  std::atomic<bool> connected_;
   std::atomic<bool> aborted_ = false;
+  std::atomic<bool> isAborting_ = false;
+  std::atomic<ErrorType> error_ = ErrorType::SUCCESS;
 };
 
 // A transfer of Gloo that fails as NCCL does.
@@ -154,11 +176,11 @@ class DeviceWork final : public Work {
 
 class DeviceBackend final : public Backend {
  public:
-  DeviceBackend(c10::intrusive_ptr<Backend> gloo, std::string name, std::chrono::milliseconds timeout)
+  DeviceBackend(c10::intrusive_ptr<Backend> gloo, std::string name, std::shared_ptr<Communicator> communicator)
       : Backend(gloo->getRank(), gloo->getSize()),
         gloo_(std::move(gloo)),
         name_(std::move(name)),
-        communicator_(std::make_shared<Communicator>(timeout)) {}
+        communicator_(std::move(communicator)) {}
 
   const std::string getBackendName() const override { return name_; }
 
@@ -167,10 +189,7 @@ class DeviceBackend final : public Backend {
     communicator_->timeout = timeout;
   }
 
-  // PyTorch's watchdog records this for one group. Here, one overdue kernel marks all of the process's groups.
-  ErrorType getError() override {
-    return name_ == "nccl" && Communicator::overdueKernels > 0 ? ErrorType::TIMEOUT : ErrorType::SUCCESS;
-  }
+  ErrorType getError() override { return communicator_->error(); }
 
   void abort() override {
     if (name_ != "nccl") return;
@@ -286,6 +305,8 @@ class DeviceBackend final : public Backend {
     bool pointToPoint = collective == "send" || collective == "recv";
     TORCH_CHECK(name_ == "nccl" || !pointToPoint, "Gloo cannot send or receive CUDA tensors");
     c10::Device device = (outputs.empty() ? inputs : outputs).front().device();
+    TORCH_CHECK(name_ != "nccl" || device == getBoundDeviceId(), "Expected tensor on ", *getBoundDeviceId(),
+                " but found tensor on ", device);
     c10::OptionalStreamGuard guard;
     if (async) guard.reset_stream(ownStreamAfterCurrent(device));
 
@@ -341,9 +362,12 @@ class DeviceBackend final : public Backend {
   std::unordered_map<c10::Device, c10::Stream> streams_;
 };
 
-void wrapBackend(c10::intrusive_ptr<ProcessGroup> group, std::string name, int64_t timeoutMs) {
+void wrapBackend(c10::intrusive_ptr<ProcessGroup> group, std::string name, int64_t timeoutMs, bool lazy,
+                 std::string defect) {
+  auto communicator = std::make_shared<Communicator>(std::chrono::milliseconds(timeoutMs), lazy, defect);
   c10::intrusive_ptr<Backend> backend =
-      c10::make_intrusive<DeviceBackend>(group->getBackend(c10::kCUDA), name, std::chrono::milliseconds(timeoutMs));
+      c10::make_intrusive<DeviceBackend>(group->getBackend(c10::kCUDA), name, communicator);
+  backend->setBoundDeviceId(group->getBoundDeviceId());
   backend->setGroupUid(group->getGroupName());
   backend->setGroupDesc(group->getGroupDesc());
   group->setBackend(c10::kCUDA, ProcessGroup::BackendType::CUSTOM, backend);
