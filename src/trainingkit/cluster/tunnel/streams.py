@@ -45,6 +45,8 @@ _TCP_INFO = struct.Struct("68xII72xI")
 """The smoothed round-trip time, its variation and the shortest one in Linux's `tcp_info`, in microseconds."""
 _TCP_ACTIVITY = struct.Struct("24xI24xII")
 """The unacknowledged segments in `tcp_info`, and the milliseconds since data and an acknowledgment have arrived."""
+_TCP_NOTSENT_LOWAT = 25
+"""The option of Linux, whose name conda's builds of Python lack."""
 _TCP_PACING = struct.Struct("104xQ")
 """The pacing rate in `tcp_info`, in bytes per second."""
 _TCP_SENDING = struct.Struct("2xB13xI48xI28xI40xII")
@@ -165,7 +167,7 @@ class Stream(asyncio.BufferedProtocol):
                 self._transport.set_write_buffer_limits(1, 0)
             (rate,) = _TCP_PACING.unpack(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_PACING.size))
             size = min(max(int(rate * BACKLOG_S), MIN_BACKLOG_BYTES), MAX_BACKLOG_BYTES) if rate else MAX_BACKLOG_BYTES
-            connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, size)
+            connection.setsockopt(socket.IPPROTO_TCP, _TCP_NOTSENT_LOWAT, size)
             self.backlog_bytes = size
         return self.backlog_bytes or MAX_BACKLOG_BYTES
 
