@@ -1,8 +1,7 @@
-"""The wrappers work on the versions of PyTorch that lack a name, or have replaced it."""
+"""Process groups connect under our names, and accept a new timeout."""
 
 from __future__ import annotations
 
-import datetime
 import warnings
 from unittest import mock
 
@@ -17,19 +16,10 @@ from trainingkit.compat.distributed import set_group_timeout
 from trainingkit.core.errors import PeerLost
 
 
-def test_the_public_timeout_setter_is_preferred(monkeypatch: pytest.MonkeyPatch) -> None:
-    """PyTorch 2.14 adds `set_timeout`, and warns about the private function."""
-    calls, group = [], mock.Mock()
-    monkeypatch.setattr(distributed_c10d, "set_timeout", lambda *arguments: calls.append(arguments), raising=False)
-    monkeypatch.setattr(distributed_c10d, "_set_pg_timeout", lambda *_: pytest.fail("deprecated"), raising=False)
-    set_group_timeout(group, 7.0)
-    assert calls == [(datetime.timedelta(seconds=7), group)]
-
-
 def sum_in_pairs(context: Context) -> list[float]:
-    """All-reduce in overlapping groups while each rank names groups differently, as PyTorch versions do."""
+    """All-reduce in overlapping groups while PyTorch would name them differently on each rank."""
     sums = []
-    with mock.patch.object(distributed_c10d, "_hash_ranks_to_str", lambda ranks: f"version{context.rank}"):
+    with mock.patch.object(distributed_c10d, "_hash_ranks_to_str", lambda ranks: f"rank{context.rank}"):
         for pair in ([0, 1], [1, 2], [0, 1], [0, 1, 2]):
             if context.rank in pair:
                 total, group = torch.tensor([float(context.rank)]), new_group(pair, 20.0)

@@ -524,6 +524,15 @@ backend = model.launched_replica.target.sync.local.stats().get("host_backend")
 show([backend, os.environ.get("NCCL_SOCKET_IFNAME"), model.module.weight.sum().item()])
 dist.destroy_process_group()
 """
+SWAPPED_GPUS = """
+device = torch.device("cuda", 1 - int(os.environ["LOCAL_RANK"]))
+torch.cuda.set_device(device)
+dist.init_process_group("nccl", device_id=device)
+group = dist.new_group([0, 1])
+show(group.bound_device_id.index if RANK < 2 else None)
+dist.barrier()
+dist.destroy_process_group()
+"""
 GROUPS_ON_GPUS = """
 assert accelerator.device.type == args.device.type == fabric.device.type == "cuda"
 for ranks, backend, expected in [([0, 1], None, "nccl"), ([0, 1], "gloo", "gloo"), ([0, 2], "nccl", "gloo")]:

@@ -256,6 +256,14 @@ def test_gpus_of_one_host_average_over_nccl_on_loopback(job):
     assert alone[0] is None
 
 
+@pytest.mark.gpu(2)
+@pytest.mark.timeout(DEADLINE_S)
+def test_nccl_group_within_a_host_keeps_the_gpu_that_the_script_chose(job):
+    job.put("train.py", scripts.HEADER + scripts.SWAPPED_GPUS)
+    job.launch_script(["--workers", "2", "train.py"], [list, lambda argv: [*argv, "--workers", "1"]])
+    assert job.finish() == [1, 0, None]
+
+
 @pytest.mark.slow
 @pytest.mark.gpu
 def test_sync_batch_norm_and_compression_work_on_gpus(job):

@@ -19,12 +19,10 @@ from functools import partial
 from torch.distributed import ProcessGroup
 
 from trainingkit.cluster.network import connect_detached_group, open_sockets
-from trainingkit.compat.distributed import Store, connect_timeout_s
+from trainingkit.compat.distributed import Store
 from trainingkit.core.background import in_background
 
 MAX_ADDRESS_BYTES = 1 << 20
-UNCHANGEABLE_TIMEOUT_S = 1800.0
-"""PyTorch's default, for the version in which a group cannot set the timeout of a backend that it takes over."""
 
 AllGather = Callable[[str], Sequence[str]]
 """Takes this rank's text, and returns the texts of all ranks."""
@@ -57,14 +55,13 @@ class GlooBatch:
     ) -> None:
         self.earlier_sockets = open_sockets()
         self.members = [tuple(range(ranks))] * count + [tuple(group) for group in subgroups]
-        connect_s = connect_timeout_s(timeout_s, UNCHANGEABLE_TIMEOUT_S)
         table = _AddressTable(len(self.members), all_gather)
         self._stores = [_AddressStore(table, name) for name in _name_backends(self.members)]
 
         def connect(store: Store, members: tuple[int, ...]) -> ProcessGroup:
             try:
                 own = members.index(rank)
-                return connect_detached_group(store, own, len(members), connect_s=connect_s, timeout_s=timeout_s)
+                return connect_detached_group(store, own, len(members), connect_s=timeout_s, timeout_s=timeout_s)
             except threading.BrokenBarrierError:
                 raise RuntimeError("Another process group of the batch could not be connected") from table.error
             except BaseException as error:

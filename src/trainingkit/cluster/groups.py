@@ -36,14 +36,15 @@ from trainingkit.cluster.gloo_batch import GlooBatch
 from trainingkit.cluster.network import borrowed_socket, connect_default_group, connect_group, open_sockets
 from trainingkit.compat.distributed import (
     Store,
-    connect_timeout_s,
     naming_group,
+    nccl_groups,
     reset_group_names,
     reusing_gloo_backends,
     set_group_timeout,
 )
 from trainingkit.core.background import in_background
 from trainingkit.core.errors import PeerLost
+from trainingkit.device import synchronize
 
 _CUT_POLL = datetime.timedelta(seconds=0.1)
 _DESTRUCTOR_WAIT_S = 2.0
@@ -313,7 +314,15 @@ def destroying_groups_with(cleanup: contextlib.ExitStack) -> Iterator[None]:
 
 def close_groups() -> None:
     """Destroy the tracked groups. If the default group is among them, this destroys all groups of the process."""
-    if dist.is_initialized() and dist.group.WORLD in _TRACKED:
+    closes_all = dist.is_initialized() and dist.group.WORLD in _TRACKED
+    kept = [] if closes_all else [group for group in nccl_groups() if group not in _TRACKED]
+    if GROUP_SOCKETS.enabled and len(kept) < len(nccl_groups()):
+        # Destroying a communicator waits for its other ranks on this host, without a timeout. If one of them has just
+        # been lost, no launcher ends the survivors of an elastic run. An abort needs no other rank.
+        gpu = _current_gpu()
+        synchronize(gpu)
+        nccl.abort_groups(gpu, skipped=kept)
+    if closes_all:
         dist.destroy_process_group()
         _TRACKED.clear()
     while _TRACKED:
@@ -336,42 +345,43 @@ def _create_tracked_group(
     within_replica: bool = False,
 ) -> dist.ProcessGroup:
     connected = _CONNECTED.get((within_replica, tuple(sorted(ranks))))
-    has_other_timeout = bool(_CONNECT_S or connected)
     earlier_sockets = _BATCHES[within_replica].earlier_sockets if connected else open_sockets()
     reusing = reusing_gloo_backends(connected) if connected else contextlib.nullcontext()
     # Listing the sockets is slow, and those of a batch have been recorded already.
     opens_sockets = not connected or backend != "gloo"
     recording = GROUP_SOCKETS.recording(within_replica=within_replica) if opens_sockets else contextlib.nullcontext()
-    gpu = torch.device("cuda", torch.accelerator.current_device_index()) if "nccl" in backend else None
-    nccl_s = nccl.connect_limit_s(timeout_s)
+    gpu = _current_gpu() if "nccl" in backend else None
     try:
         with recording, reusing:
-            connect_s = connect_timeout_s(min([timeout_s, *_CONNECT_S]), timeout_s)
             # A connection that was opened later would not be recorded, so `cut` could not end its collectives.
-            connect = partial(connect, eager=GROUP_SOCKETS.enabled)
-            if gpu is None:
-                group = connect(timeout_s=connect_s)
-            else:
-                connect_s = max(connect_s, nccl_s) if _CONNECT_S else connect_s
-                group = nccl.create_group(partial(connect, timeout_s=connect_s, gpu=gpu), gpu, connect_s + nccl_s)
+            group = connect(timeout_s=min([timeout_s, *_CONNECT_S]), eager=GROUP_SOCKETS.enabled, gpu=gpu)
     except RuntimeError as error:  # Gloo has no error class for a failed connection.
         if _CONNECT_S:
             raise _not_connected_error(error) from error
-        if isinstance(error, dist.DistBackendError) and gpu is not None:
-            raise nccl.not_connected_error(str(error)) from error
         raise
     _TRACKED.append(group)
     _SOCKETS[group] = open_sockets() - earlier_sockets
-    if has_other_timeout:
-        set_group_timeout(group, timeout_s)
-    if gpu is not None and group.size() > 1:
-        have_met = "gloo" in backend and not connected  # Otherwise a rank may still be busy with something else.
-        _check_nccl(group, gpu, nccl_s if have_met else max(nccl_s, timeout_s))
+    if gpu is not None:
+        _connect_nccl(group, gpu, timeout_s, have_met="gloo" in backend and not connected)
+    set_group_timeout(group, timeout_s)
     return group
 
 
-def _check_nccl(group: dist.ProcessGroup, gpu: torch.device, limit_s: float) -> None:
-    """Finish connecting a group's communicator. Raise `PeerLost` if a lost worker may be why that fails."""
+def _current_gpu() -> torch.device:
+    return torch.device("cuda", torch.accelerator.current_device_index())
+
+
+def _connect_nccl(group: dist.ProcessGroup, gpu: torch.device, timeout_s: float, *, have_met: bool) -> None:
+    """Connect a new group's communicator. Raise `PeerLost` if a lost worker may be why that fails.
+
+    Args:
+        have_met: Whether Gloo has just waited for all ranks. Otherwise one may still be busy with something else.
+    """
+    limit_s = nccl.connect_limit_s(timeout_s)
+    if not have_met:
+        limit_s = max(limit_s, timeout_s)
+    # PyTorch's own timeout must come later, because its watchdog may end the process without advice.
+    set_group_timeout(group, limit_s + timeout_s)
     try:
         nccl.check_group(group, gpu, limit_s, GROUP_SOCKETS.is_cut)
     except RuntimeError as error:

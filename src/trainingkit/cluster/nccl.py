@@ -37,9 +37,11 @@ def keep_survivors_alive() -> None:
     """Configure NCCL so that this process outlives a failed collective. Call it before creating groups."""
     # The watchdog then only records a failure, for `find_failure`. torchrun's launcher always sets this variable.
     os.environ["TORCH_NCCL_ASYNC_ERROR_HANDLING"] = "0"
-    # The dump after a failure ends the process. Even without it, the watchdog would block its group for 60 s.
-    os.environ.setdefault("TORCH_NCCL_DUMP_ON_TIMEOUT", "0")
-    os.environ.setdefault("TORCH_NCCL_WAIT_TIMEOUT_DUMP_MILSEC", "100")
+    # Blocking waits have no watchdog. The waiting thread would abort the communicator too, and free it a second time.
+    os.environ["TORCH_NCCL_BLOCKING_WAIT"] = "0"
+    # An abort waits for the watchdog, which would first write the flight recorder's trace to disk.
+    if "TORCH_NCCL_DUMP_ON_TIMEOUT" not in os.environ:  # A user may ask for the trace by this older name.
+        os.environ.setdefault("TORCH_FR_DUMP_ON_TIMEOUT", "0")
     # NCCL's guide requires the first for safe aborts, and NVIDIA's resiliency extension requires the second.
     os.environ.setdefault("TORCH_NCCL_USE_COMM_NONBLOCKING", "1")
     os.environ.setdefault("NCCL_NVLS_ENABLE", "0")
@@ -50,27 +52,10 @@ def connect_limit_s(timeout_s: float) -> float:
     return max(CONNECT_S, CONNECT_SHARE * timeout_s)
 
 
-def create_group(create: Callable[[], dist.ProcessGroup], device: torch.device, limit_s: float) -> dist.ProcessGroup:
-    """Return `create()`, which initializes a communicator. No timeout of PyTorch covers that if it is a blocking one.
-
-    Raises:
-        ClusterError: If it takes too long. The call may still register its group, so the process must not retry.
-    """
-
-    def create_on_device() -> dist.ProcessGroup:
-        set_current_device(device)
-        return create()
-
-    created = in_background(create_on_device, name="nccl-create")
-    if not futures.wait([created], limit_s).done:
-        raise not_connected_error(f"its initialization did not finish in {limit_s:g} s")
-    return created.result()
-
-
 def check_group(
     group: dist.ProcessGroup, device: torch.device, limit_s: float, is_interrupted: Callable[[], bool]
 ) -> None:
-    """Run a new group's first all-reduce, which completes its connections. All of its ranks must call this.
+    """Run a new group's first all-reduce, which connects its communicator. All of its ranks must call this.
 
     No abort reaches a communicator that is still connecting, so this uses a thread that can be left behind. With broken
     peer-to-peer transfers, the all-reduce hangs or gives a wrong sum.
@@ -133,15 +118,20 @@ def find_failure(device: torch.device) -> str:
     for group in nccl_groups():
         error = nccl_error(group, device)
         with _LOCK:
-            is_aborted = group in _ABORTS  # That can set an error too.
+            is_aborted = group in _ABORTS  # That sets an error too.
         if error and not is_aborted:
             return "a collective has exceeded sync.timeout_s" if error == "TIMEOUT" else "a connection has failed"
     return ""
 
 
 def _start_abort(group: dist.ProcessGroup, device: torch.device) -> futures.Future[None]:
-    """Start a group's abort, unless it has begun. From PyTorch 2.15, two at once would free the communicator twice."""
+    """Start a group's abort, unless it has begun. Two at once would free the communicator twice."""
+
+    def abort() -> None:
+        set_current_device(device)  # PyTorch does not select it, and NCCL would create a CUDA context on GPU 0.
+        nccl_backend(group, device).abort()
+
     with _LOCK:
         if group not in _ABORTS:
-            _ABORTS[group] = in_background(nccl_backend(group, device).abort, name="nccl-abort")
+            _ABORTS[group] = in_background(abort, name="nccl-abort")
         return _ABORTS[group]

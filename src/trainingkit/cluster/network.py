@@ -254,13 +254,20 @@ def connect_default_group(
 
     Args:
         eager: Connect all pairs now, whatever the group's size.
-        gpu: The GPU of NCCL's communicator. From PyTorch 2.15, the default is not the current one.
+        gpu: The GPU of NCCL's communicator, which ignores the current device. The first collective connects it.
     """
     import torch.distributed as dist
 
     with _interface_to(store, backend), _connecting([ranks], eager=eager) as new_groups:
-        timeout = datetime.timedelta(seconds=timeout_s)
-        dist.init_process_group(backend, store=store, rank=rank, world_size=ranks, timeout=timeout, device_id=gpu)
+        dist.init_process_group(
+            backend,
+            store=store,
+            rank=rank,
+            world_size=ranks,
+            timeout=datetime.timedelta(seconds=timeout_s),
+            pg_options=_nccl_options(backend),
+            device_id=gpu,
+        )
         assert dist.group.WORLD is not None
         new_groups.append(dist.group.WORLD)
     return dist.group.WORLD
@@ -272,18 +279,35 @@ def connect_group(
     """Create a group of these ranks of the default group. `groups.new_group` also tracks it."""
     import torch.distributed as dist
 
-    from trainingkit.compat.distributed import default_store, without_splitting
+    from trainingkit.compat.distributed import default_store
 
     with _interface_to(default_store(), backend), _connecting([len(ranks)], eager=eager) as new_groups:
-        timeout = datetime.timedelta(seconds=timeout_s)
-        is_partial = len(ranks) < dist.get_world_size()
-        with without_splitting():
-            group = dist.new_group(
-                list(ranks), backend=backend, timeout=timeout, use_local_synchronization=is_partial, device_id=gpu
-            )
+        group = dist.new_group(
+            list(ranks),
+            backend=backend,
+            timeout=datetime.timedelta(seconds=timeout_s),
+            pg_options=_nccl_options(backend),
+            use_local_synchronization=len(ranks) < dist.get_world_size(),
+            device_id=gpu,
+        )
         assert isinstance(group, dist.ProcessGroup)
         new_groups.append(group)
     return group
+
+
+def _nccl_options(backend: str) -> Any:
+    """Return the options with which NCCL connects in a group's first collective, or None for a group without NCCL.
+
+    Otherwise PyTorch would connect while it creates the group, which nothing can interrupt. It would also split a
+    subgroup from the default communicator, which needs all ranks.
+    """
+    import torch.distributed as dist
+
+    if "nccl" not in backend:
+        return None
+    options = dist.ProcessGroupNCCL.Options()
+    options.lazy_init = True
+    return options
 
 
 def connect_script_mesh(device_type: str, sizes: Mapping[str, int]) -> DeviceMesh:
@@ -295,10 +319,9 @@ def connect_script_mesh(device_type: str, sizes: Mapping[str, int]) -> DeviceMes
 
 def connect_detached_group(store: Store, rank: int, ranks: int, *, connect_s: float, timeout_s: float) -> ProcessGroup:
     """Create a Gloo group that is independent of the default group, and can include processes outside of it."""
-    from trainingkit.compat.distributed import ProcessGroupGloo, connect_timeout_s, gloo_as_group
+    from trainingkit.compat.distributed import ProcessGroupGloo, gloo_as_group
 
     use_tunnel()
-    connect_s = connect_timeout_s(connect_s, timeout_s)
     return gloo_as_group(ProcessGroupGloo(store, rank, ranks, datetime.timedelta(seconds=connect_s)), timeout_s)
 
 

@@ -1,14 +1,10 @@
-"""The private parts of torch.distributed: stores, process groups, meshes and torchrun's launcher.
-
-TrainingKit supports PyTorch 2.8 and later, so some wrappers have a fallback for the versions that lack a name.
-"""
+"""The private parts of torch.distributed: stores, process groups, meshes and torchrun's launcher."""
 
 from __future__ import annotations
 
 import contextlib
 import datetime
 import functools
-import subprocess
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
@@ -53,10 +49,7 @@ def default_store() -> Store:
 
 
 def master_address(store: Store) -> str:
-    """Return the host that serves a store, or "" for a file store.
-
-    On PyTorch versions without `underlying_store`, the result is always "" and Gloo selects its own interface.
-    """
+    """Return the host that serves a store, or "" for a file store."""
     while (inner := getattr(store, "underlying_store", None)) is not None:
         store = inner
     return str(getattr(store, "host", ""))
@@ -69,10 +62,8 @@ def forget_meshes() -> None:
     """
     from torch.distributed.tensor import DTensor
 
-    dispatcher: Any = getattr(DTensor, "_op_dispatcher", None)
-    if dispatcher is not None:
-        dispatcher.sharding_propagator.propagate_op_sharding.cache_clear()
-    getattr(torch._C, "_clear_DTensor_sharding_propagator_cache", lambda: None)()
+    DTensor._op_dispatcher.sharding_propagator.propagate_op_sharding.cache_clear()
+    torch._C._clear_DTensor_sharding_propagator_cache()
 
 
 def bind_mesh(mesh: DeviceMesh, groups: Mapping[str, ProcessGroup], ranks: Sequence[int]) -> None:
@@ -93,34 +84,17 @@ def bind_mesh(mesh: DeviceMesh, groups: Mapping[str, ProcessGroup], ranks: Seque
     attributes = vars(mesh)
     attributes["_dim_group_names"] = list(groups)
     attributes["_pg_registry"] = dict(groups)
-    if "_rank_map" in attributes:  # Submeshes share this tensor. It is new in PyTorch 2.10.
-        attributes["_rank_map"].copy_(torch.tensor(ranks, device="cpu"))
+    attributes["_rank_map"].copy_(torch.tensor(ranks, device="cpu"))  # Submeshes share this tensor.
 
 
 def root_mesh(mesh: DeviceMesh) -> DeviceMesh:
     """Return the mesh from which a submesh such as `mesh["shard"]` was sliced, or the mesh itself."""
-    return getattr(mesh, "_get_root_mesh", lambda: mesh)()
+    return mesh._get_root_mesh()
 
 
 def set_group_timeout(group: ProcessGroup, timeout_s: float) -> None:
-    """Set the timeout of an existing group's collectives.
-
-    The function for this is private up to PyTorch 2.13. Later versions have a public one, and warn about the old name.
-    """
-    from torch.distributed import distributed_c10d
-
-    set_timeout = getattr(distributed_c10d, "set_timeout", None) or distributed_c10d._set_pg_timeout
-    set_timeout(datetime.timedelta(seconds=timeout_s), group)
-
-
-def connect_timeout_s(connect_s: float, timeout_s: float) -> float:
-    """Return the timeout with which to create a group whose collectives will later get `timeout_s`.
-
-    In PyTorch 2.8, Gloo keeps its first timeout for good, so a short one would make slow steps fail.
-    """
-    if torch.__version__ < "2.9":
-        return max(connect_s, timeout_s)
-    return connect_s
+    """Set the timeout of an existing group's later collectives, on all of its backends."""
+    group.set_timeout(datetime.timedelta(seconds=timeout_s))
 
 
 def gloo_as_group(backend: ProcessGroupGloo, timeout_s: float) -> ProcessGroup:
@@ -129,7 +103,7 @@ def gloo_as_group(backend: ProcessGroupGloo, timeout_s: float) -> ProcessGroup:
     The public constructors only create groups whose members all belong to the default group.
     """
     group: Any = backend
-    group._set_default_timeout(datetime.timedelta(seconds=timeout_s))
+    set_group_timeout(group, timeout_s)
     return group
 
 
@@ -165,8 +139,8 @@ def choose_gloo_devices(choose: Callable[[Store, int, int, datetime.timedelta], 
     """Make every later Gloo backend use the device `choose(store, rank, ranks, timeout)`, unless that is None.
 
     `init_process_group` and `new_group` ignore `pg_options` for Gloo, and its variable can name an interface but not
-    an address. The constructor is therefore wrapped. It takes either `_Options`, or a timeout and, from PyTorch 2.14,
-    keywords that are also attributes of `_Options`.
+    an address. The constructor is therefore wrapped. It takes either `_Options`, or a timeout and keywords that are
+    also attributes of `_Options`.
     """
     gloo: Any = ProcessGroupGloo
     construct = gloo.__init__
@@ -206,20 +180,15 @@ def object_converters() -> tuple[Any, str, str]:
 
 
 def group_method_names(name: str) -> list[str]:
-    """Return the names that a method of `ProcessGroup` has in this release, given its name in PyTorch 2.13."""
-    earlier = {
+    """Return the name of a method of `ProcessGroup`, and the alias by which scripts may also call it."""
+    aliases = {
         "all_gather_single": "_allgather_base",
         "all_gather_single_coalesced": "allgather_into_tensor_coalesced",
         "reduce_scatter_single": "_reduce_scatter_base",
         "reduce_scatter_single_coalesced": "reduce_scatter_tensor_coalesced",
         "all_to_all_single": "alltoall_base",
     }
-    return [each for each in (earlier.get(name, ""), name) if hasattr(torch.distributed.ProcessGroup, each)]
-
-
-def premultiplier(operation: Any) -> float | torch.Tensor:
-    """Return the factor of a PREMUL_SUM reduction, which older releases expose only for pickling."""
-    return operation.__getstate__()[1]
+    return [aliases[name], name] if name in aliases else [name]
 
 
 @functools.cache
@@ -237,7 +206,7 @@ def route_functional_gathers() -> torch.library.Library:
         if not isinstance(group, torch.distributed.ProcessGroup):
             is_boxed = isinstance(group, torch.ScriptObject)
             group = torch.distributed.ProcessGroup.unbox(group) if is_boxed else _resolve_process_group(group)
-        getattr(group, group_method_names("all_gather_single")[-1])(out, rows, AllgatherOptions()).wait()
+        group.all_gather_single(out, rows, AllgatherOptions()).wait()
         return out
 
     def gather_all(tensors: list[torch.Tensor], ranks: int, group: Any) -> list[torch.Tensor]:
@@ -261,8 +230,8 @@ def reset_group_names() -> None:
 def naming_group(name: str) -> Iterator[None]:
     """Give this name to the process group that `new_group` creates in the context.
 
-    A group's members find each other in the store under its name. PyTorch derives the name from this process's other
-    groups, in a way that changed in 2.14, so members with different versions would wait for each other.
+    A group's members find each other in the store under its name. PyTorch derives the name from the number of groups
+    that this process has created, which differs between ranks if only a group's members create it.
     """
     from torch.distributed import distributed_c10d
 
@@ -302,24 +271,6 @@ def reusing_gloo_backends(connected: list[Any]) -> Iterator[None]:
         names["ProcessGroupGloo"] = original
 
 
-@contextlib.contextmanager
-def without_splitting() -> Iterator[None]:
-    """Make `new_group` initialize a communicator of its own in this context.
-
-    If the default group has a `device_id`, PyTorch would split that group's communicator, which needs all ranks.
-    """
-    world: Any = torch.distributed.group.WORLD
-    device = world.bound_device_id
-    if device is None:
-        yield
-        return
-    world.bound_device_id = None
-    try:
-        yield
-    finally:
-        world.bound_device_id = device
-
-
 def nccl_groups() -> list[ProcessGroup]:
     """Return this process's groups that have NCCL."""
     from torch.distributed.distributed_c10d import _world
@@ -334,17 +285,13 @@ def nccl_backend(group: ProcessGroup, device: torch.device) -> Any:
 
 
 def nccl_error(group: ProcessGroup, device: torch.device) -> str:
-    """Return the name of the `ErrorType` that PyTorch's watchdog has recorded for a group, or "".
-
-    Each backend binds `get_error` itself, so a replacement for NCCL's may lack it.
-    """
-    backend = nccl_backend(group, device)
-    name = backend.get_error().name if hasattr(backend, "get_error") else "SUCCESS"
+    """Return the name of the `ErrorType` that PyTorch's watchdog or an abort has recorded for a group, or ""."""
+    name = nccl_backend(group, device).get_error().name
     return "" if name == "SUCCESS" else name
 
 
 def abandon_group(group: ProcessGroup) -> None:
-    """Hide a group from `nccl_groups` and from the shutdown of all groups, which would wait for its initialization."""
+    """Hide a group from `nccl_groups` and from the shutdown of all groups, which must not overlap its abort."""
     from torch.distributed.distributed_c10d import _world
 
     _world.pg_names.pop(group, None)
@@ -359,7 +306,7 @@ def replace_worker_popen(popen: Callable[..., Any]) -> Iterator[None]:
     from torch.distributed.elastic.multiprocessing.subprocess_handler import subprocess_handler
 
     names: Any = vars(subprocess_handler)
-    original = names.get("Popen", subprocess.Popen)
+    original = names["Popen"]
     names["Popen"] = functools.partial(popen, original)
     try:
         yield
@@ -382,5 +329,6 @@ def count_collectives(group: Any) -> int:
 
 def work_from_future(future: torch.futures.Future[Any]) -> Any:
     """Return a `Work` that C++ code can wait for, and that ends with the future."""
-    bindings: Any = torch._C  # The stubs lack this function.
-    return bindings._distributed_c10d._create_work_from_future(future)
+    from torch._C._distributed_c10d import _create_work_from_future
+
+    return _create_work_from_future(future)

@@ -31,7 +31,6 @@ from trainingkit.compat.distributed import (
     AllToAllOptions,
     Work,
     group_method_names,
-    premultiplier,
     route_functional_gathers,
 )
 from trainingkit.device import Event
@@ -253,7 +252,7 @@ class _Adapter:
         operation = options.reduceOp
         divisor = self._group.size() if operation == dist.ReduceOp.AVG else 1
         if operation == dist.ReduceOp.PREMUL_SUM:
-            values.mul_(premultiplier(operation))
+            values.mul_(operation.factor)
         if values.dtype == torch.float16:  # The sum could overflow, although the mean does not.
             values.div_(divisor)
             divisor = 1

@@ -43,6 +43,7 @@ class TunneledGroups:
         self._pid = os.getpid()
         self._initializations = 0
         self._default_backend = GLOO
+        self._default_device: torch.device | None = None
         for module in modules_that_create_groups():
             undo.enter_context(wrapped(module, "init_process_group", self._initialize))
             undo.enter_context(wrapped(module, "new_group", self._create_group))
@@ -54,6 +55,8 @@ class TunneledGroups:
         place = self._place
         given = _bind(original, arguments, keywords)
         self._default_backend = given.get("backend") or WITH_NCCL
+        device = keywords.get("device_id")
+        self._default_device = torch.device("cuda", device) if isinstance(device, int) else device
         query = dict(parse_qsl(urlsplit(given.pop("init_method", None) or "").query))
         for name, actual in (("world_size", place.world_size), ("rank", place.rank)):
             requested = int((given | query).get(name, -1))
@@ -90,7 +93,9 @@ class TunneledGroups:
             given["ranks"] = list(given["ranks"])
             if wants_nccl and torch.accelerator.is_available() and self._are_local(given["ranks"]):
                 _keep_nccl_on_loopback()
-                return original(**given | {"backend": WITH_NCCL, "device_id": keywords.get("device_id")})
+                # The default group has no device to inherit here, so NCCL would choose one by LOCAL_RANK.
+                device = keywords.get("device_id") or self._default_device
+                return original(**given | {"backend": WITH_NCCL, "device_id": device})
         group = original(**_with_gloo(given))
         if isinstance(group, dist.ProcessGroup) and not group.group_name.startswith(OWN_GROUP_PREFIX):
             adapt_to_nccl(group, keeps_sum_order=self._keeps_sum_order)

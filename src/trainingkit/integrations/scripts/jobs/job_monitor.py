@@ -55,7 +55,7 @@ RESTART_ADVICE = (
 STOPPED = "The job was stopped. It keeps only the checkpoints that the script has saved."
 DEADLOCK_ADVICE = "Check that all ranks call the same collectives in the same order. `trainingkit stop` ends the job."
 _PEER_ERROR = re.compile(
-    r"(closed|reset) by peer|Broken pipe|Timed out waiting|ncclRemoteError|DistNetworkError|PeerLost"
+    r"(closed|reset) by peer|Broken pipe|Timed out waiting|remote process exited|DistNetworkError|PeerLost"
 )
 
 

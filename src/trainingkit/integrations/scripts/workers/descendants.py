@@ -18,7 +18,7 @@ import psutil
 POLL_S = 0.25
 STORE_THREADS = ("pt_tcpstore",)
 """A descendant that serves a store does not meet the other ranks in the launcher's."""
-GROUP_THREADS = (*STORE_THREADS, "gloo_tcp_loop", "pt_gloo_", "pt_nccl_")
+GROUP_THREADS = (*STORE_THREADS, "gloo_tcp_loop", "pt_gloo_")
 
 
 class DescendantWatcher:
