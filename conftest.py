@@ -27,6 +27,8 @@ def pytest_configure(config: pytest.Config) -> None:
     """Keep tests off the Hub unless `-m hub` selects those that need it, and restore SIGINT."""
     if config.option.markexpr != "hub":
         os.environ["HF_HUB_OFFLINE"] = "1"
+        # A timeout of weeks, as set for a slow mirror, overflows the HTTP client when it connects to the mock Hub.
+        os.environ.pop("HF_HUB_ETAG_TIMEOUT", None)
         for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
             del os.environ[name]  # A joining host would dial the developer's proxy.
     hide_credentials()
