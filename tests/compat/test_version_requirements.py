@@ -16,7 +16,6 @@ from ranks.cli import run_cli
 from trainingkit.cli.train import run_launcher
 from trainingkit.compat import trainer as private
 from trainingkit.compat import versions
-from trainingkit.compat.modules import reference_muon
 from trainingkit.config.compatibility import allows_layout, check_compatibility
 from trainingkit.config.recipe import load_recipe
 from trainingkit.core.errors import ConfigError
@@ -54,18 +53,14 @@ def test_the_manual_states_the_floors_and_the_pinned_versions():
     assert all(each.minimum in rows[each.package][2] for each in versions.REQUIREMENTS)
 
 
-@pytest.mark.parametrize(
-    ("old", "refused", "advised"),
-    [({"transformers": "5.6.0"}, "tensor", "shard"), ({"torch": "2.9.1+cu128"}, "pipeline", "replicate")],
-)
-def test_a_layout_that_needs_a_newer_library_is_refused_and_not_planned(pretend, old, refused, advised):
+def test_a_layout_that_needs_a_newer_library_is_refused_and_not_planned(pretend):
     recipe = load_recipe("default", ["workers=2"])
-    assert allows_layout(recipe, {refused: 2})
-    pretend(**old)
-    assert not allows_layout(recipe, {refused: 2})
-    with pytest.raises(ConfigError, match=rf"parallelism needs {next(iter(old))} [\d.]+ or newer"):
-        check_compatibility(load_recipe("default", ["workers=2", f"parallel.{refused}=2"]), world_size=2)
-    check_compatibility(load_recipe("default", ["workers=2", f"parallel.{advised}=2"]), world_size=2)
+    assert allows_layout(recipe, {"tensor": 2})
+    pretend(transformers="5.6.0")
+    assert not allows_layout(recipe, {"tensor": 2})
+    with pytest.raises(ConfigError, match=r"parallelism needs transformers [\d.]+ or newer"):
+        check_compatibility(load_recipe("default", ["workers=2", "parallel.tensor=2"]), world_size=2)
+    check_compatibility(load_recipe("default", ["workers=2", "parallel.shard=2"]), world_size=2)
 
 
 @pytest.mark.parametrize(("package", "pinned"), [("transformers", "4.54.1"), ("peft", "0.12.0")])
@@ -78,7 +73,7 @@ def test_a_tool_keeps_its_pinned_version_and_only_recipes_refuse_it(pretend, pac
 
 
 def test_doctor_lists_what_the_versions_rule_out(tmp_path):
-    installed = {"torch": "2.13.0", "transformers": "4.57.1", "trl": "not installed", "peft": "9.0.0"}
+    installed = {"torch": "2.16.0", "transformers": "4.57.1", "trl": "not installed", "peft": "9.0.0"}
     host = dataclasses.replace(inspect_host(tmp_path), versions=installed)
     findings = [each for each in diagnose_hosts([host]) if re.search("or newer|tested", each.problem)]
     for finding, words in zip(findings, ("Trainer script", "Tensor or expert", "peft 9.0.0"), strict=True):
@@ -86,7 +81,7 @@ def test_doctor_lists_what_the_versions_rule_out(tmp_path):
 
 
 def test_untested_versions_get_one_notice(pretend, capfd):
-    pretend(torch="2.13.9", transformers="5.100.0.dev0", trl="9.0", peft=f"{versions.NEWEST_TESTED['peft']}.9")
+    pretend(torch="2.16.9", transformers="5.100.0.dev0", trl="9.0", peft=f"{versions.NEWEST_TESTED['peft']}.9")
     run_launcher(lambda _: 0)
     (line,) = "".join(capfd.readouterr()).splitlines()
     assert "transformers 5.100" in line and "trl 9.0" in line and "peft" not in line
@@ -105,13 +100,13 @@ def test_launch_names_an_untested_pytorch_and_refuses_a_lightning_that_it_cannot
     env = {"PYTHONPATH": os.pathsep.join([str(site), str(ROOT / "src")])}
     done = run_cli(["launch", "--standalone", "--workers", "2", "train.py"], cwd=tmp_path, env=env, fresh=True)
     output = " ".join((done.stdout + done.stderr).split())
-    assert "not been tested with torch 2.99.0 (tested up to 2.13), lightning 9.0.0" in output
+    assert "not been tested with torch 2.99.0 (tested up to 2.16), lightning 9.0.0" in output
     assert "does not support lightning 9.0.0" in output and "pip install 'lightning==2.6.*'" in output
     assert done.code == 2 and "Traceback" not in output
 
 
 def test_a_missing_function_of_pytorch_is_named_with_the_tested_release():
-    with pytest.raises(ConfigError, match=r"(?s)does not support torch .*no_such_call.*pip install 'torch==2\.13\.\*'"):
+    with pytest.raises(ConfigError, match=r"(?s)does not support torch .*no_such_call.*pip install 'torch==2\.16\.\*'"):
         wrapped(torch.distributed, "no_such_call", print)
 
 
@@ -131,12 +126,6 @@ def test_a_trainer_with_another_signature_is_refused(monkeypatch):
     monkeypatch.setattr(transformers.Trainer, "_run_epoch", lambda self, model, epoch: None)
     with pytest.raises(ConfigError, match=r"(?s)_run_epoch\(train_dataloader\).*trainingkit launch"):
         check_private_names(object.__new__(transformers.Trainer))
-
-
-def test_muon_has_the_same_defaults_where_pytorch_lacks_it(monkeypatch):
-    expected = torch.optim.Muon([torch.ones(2, 2)]).defaults
-    monkeypatch.delattr(torch.optim, "Muon")
-    assert reference_muon([{"params": [torch.ones(2, 2)]}]).defaults == expected
 
 
 def test_the_source_avoids_functions_that_conda_builds_of_python_lack():

@@ -107,8 +107,7 @@ def recording_messages() -> Iterator[set[tuple[str, bool]]]:
 
         return mock.patch.object(owner, name, call)
 
-    gather = "all_gather_single" if hasattr(dist, "all_gather_single") else "all_gather_into_tensor"
-    with recording(dist, "all_to_all_single"), recording(dist, gather), recording(Communicator, "_swap"):
+    with recording(dist, "all_to_all_single"), recording(dist, "all_gather_single"), recording(Communicator, "_swap"):
         yield seen
 
 

@@ -18,7 +18,6 @@ from support.families import tiny_checkpoint, tiny_model
 from support.lora_runs import IDS, run_settings
 from trainingkit.cluster import nccl
 from trainingkit.cluster.devices import agree_device
-from trainingkit.compat.transformers import restrict_grouped_attention
 from trainingkit.config.recipe import read_recipe
 from trainingkit.core.errors import ClusterError
 from trainingkit.core.runfolder import RunFolder
@@ -85,7 +84,6 @@ def test_grouped_query_attention_avoids_the_sdpa_math_kernel(tmp_path, base, mon
             kernels.add(output.grad_fn.name())
         return output
 
-    restrict_grouped_attention(lambda _key: True)  # as in a new process
     monkeypatch.setenv("SIMULATED_CUDA_CAPABILITY", capability)
     monkeypatch.setattr(torch.nn.functional, "scaled_dot_product_attention", record_attention_kernel)
     finetune_on_gpu(tmp_path, base, setting, *(["batch.size=1"] if "packing" in setting else []))

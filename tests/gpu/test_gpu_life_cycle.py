@@ -1,10 +1,8 @@
 """The quick life-cycle cover on the simulated device: no hazard, no mixed devices, and the CPU's losses in fp32."""
 
 from pathlib import Path
-from unittest import mock
 
 import pytest
-import torch
 
 from lifecycle import workloads
 from lifecycle.cases import Case
@@ -16,19 +14,12 @@ from ranks import Pool
 pytestmark = [pytest.mark.gpu(4, simulated=True), pytest.mark.timeout(3 * DEADLINE_S)]
 
 
-def run_with_repeated_heads(context, job):
-    """Repeat the key and value heads, as a GPU does in fp32 before PyTorch 2.14. That affects the rounding."""
-    with mock.patch("transformers.integrations.sdpa_attention.use_gqa_in_sdpa", lambda *_, **__: False):
-        return run_rank(context, job)
-
-
 def cpu_losses(pool: Pool, case: Case, folder: Path) -> list[float]:
     """Train the case on CPUs with a GPU's rounding, and return the losses as a reference."""
     pretrained = workloads.save_pretrained(case, folder / "pretrained")
     targets = workloads.wide_layers(workloads.load(case, pretrained))
     job = Job(case, pretrained, targets, folder / "run", rounds_like_a_gpu=True)
-    run = run_with_repeated_heads if torch.__version__ < "2.14" else run_rank
-    records = pool.run(run, case.ranks, job, deadline_s=DEADLINE_S, env={"CUDA_VISIBLE_DEVICES": ""})
+    records = pool.run(run_rank, case.ranks, job, deadline_s=DEADLINE_S, env={"CUDA_VISIBLE_DEVICES": ""})
     return [step.loss for step in records[0].steps.values()]
 
 

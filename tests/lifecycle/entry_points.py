@@ -78,8 +78,6 @@ def run_rank(context: Context, job: Job) -> Record:
     if job.case.compile == "compiled" and not job.resumes:
         torch.compiler.reset()
 
-    if job.case.entry != "recipe":  # A script must not depend on whether a recipe has already run in this process.
-        attention.avoid_math_attention(torch.device(job.device))
     call_cost = attention.GPU_ATTENTION_COST if job.rounds_like_a_gpu else attention.CPU_ATTENTION_COST
     slow_transposes = () if job.rounds_like_a_gpu else fused_linear.SLOW_TRANSPOSE_DEVICES
 

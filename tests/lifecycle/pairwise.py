@@ -11,7 +11,7 @@ import itertools
 import random
 
 from lifecycle.cases import DEFAULT, DIMENSION_OF, DIMENSIONS, LOSSY, Case, ContextCase, Int8Case, StreamedCase
-from trainingkit.compat.versions import MODEL_PARALLELISM, PARALLEL_PLANS, installed_version
+from trainingkit.compat.versions import PARALLEL_PLANS, installed_version
 
 Pair = tuple[str, str]
 SEED = 5
@@ -117,11 +117,9 @@ def other_mesh(case: Case) -> Case:
 
 
 def _libraries_support(case: Case) -> bool:
-    """Return whether the installed versions can run the case's mesh. The oldest ones have only data parallelism."""
-    requirements = [MODEL_PARALLELISM] if case.axes else []
-    if case.axes.keys() & {"tensor", "expert"}:
-        requirements.append(PARALLEL_PLANS)
-    return not any(requirement.rules_out(installed_version(requirement.package)) for requirement in requirements)
+    """Return whether the installed transformers can run the case's mesh. The oldest one has no parallel plans."""
+    needs_plans = case.axes.keys() & {"tensor", "expert"}
+    return not (needs_plans and PARALLEL_PLANS.rules_out(installed_version(PARALLEL_PLANS.package)))
 
 
 def _simplest_cases() -> dict[Pair, Case]:

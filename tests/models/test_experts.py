@@ -239,7 +239,6 @@ def test_frozen_routers_are_left_alone(family: str) -> None:
     assert not expert_loads(model) and model(**padded_batch()).loss == expected
 
 
-@pytest.mark.skipif(not hasattr(torch.nn.functional, "grouped_mm"), reason="PyTorch has no grouped matmul")
 def test_experts_train_with_grouped_matmuls() -> None:
     model = prepared("qwen3_moe")
     with torch.profiler.profile() as profile:

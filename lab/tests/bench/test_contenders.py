@@ -2,14 +2,11 @@
 
 from __future__ import annotations
 
-from unittest.mock import Mock
-
 import pytest
 import torch
 import torch.distributed as dist
 
 from trainingkit.cluster.rendezvous import JoinedRanks
-from trainingkit_lab.bench import contenders
 from trainingkit_lab.bench.contenders import CONTENDERS
 from trainingkit_lab.bench.paired import ContenderFailed
 from trainingkit_lab.bench.rank import Rank, RankSettings, Replica
@@ -67,22 +64,6 @@ def test_every_contender_trains_and_synchronizes_as_declared(pool):
     exact, rounded = (torch.tensor(one[name][2]) for name in ("plain", "bf16"))
     torch.testing.assert_close(exact, rounded, rtol=0.05, atol=0.2)
     assert one["plain"][3][-1][1] == pytest.approx(one["bf16"][3][-1][1], abs=0.01)
-
-
-@pytest.mark.parametrize("option", ["broadcast_buffers", "forward_sync_buffers"])
-def test_ddp_buffer_broadcast_is_disabled_on_old_and_new_pytorch(monkeypatch, option):
-    def torch_2_11(module, process_group, init_sync, broadcast_buffers=True):
-        """Imitate the signature of DistributedDataParallel in PyTorch 2.11."""
-        return {"broadcast_buffers": broadcast_buffers}
-
-    def torch_2_13(module, process_group, init_sync, broadcast_buffers=None, forward_sync_buffers=None):
-        """Imitate the signature of DistributedDataParallel in PyTorch 2.13."""
-        assert broadcast_buffers is None, "deprecated"
-        return {"forward_sync_buffers": forward_sync_buffers}
-
-    ddp = torch_2_11 if option == "broadcast_buffers" else torch_2_13
-    monkeypatch.setattr(contenders, "DistributedDataParallel", ddp)
-    assert contenders.data_parallel(Mock(), Mock()) == {option: False}
 
 
 def fail_on_one_rank(context):

@@ -9,12 +9,11 @@ from __future__ import annotations
 import atexit
 import contextlib
 import gc
-import sys
 from collections.abc import Iterator
 
 DEFAULT_THRESHOLD, DEFERRED_THRESHOLD = 10, 1000
 """Values of the generation-2 threshold of `gc.set_threshold`."""
-DEFAULT_YOUNG_THRESHOLD = 700 if sys.version_info < (3, 13) else 2000
+DEFAULT_YOUNG_THRESHOLD = 2000
 IMPORT_THRESHOLD = 2_000_000
 """A generation-0 threshold above the number of objects that importing torch and transformers creates."""
 

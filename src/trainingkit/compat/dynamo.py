@@ -52,7 +52,7 @@ def tracing_block(block: nn.Module, *, whole: bool) -> Iterator[None]:
         "optimize_ddp": False,  # The gradients of separate blocks already become ready one after the other.
         "specialize_float": True,  # A norm's epsilon is a constant, also with dynamic shapes.
     }
-    with _patch_known(torch._dynamo.config, settings), _forwards_as_methods(block):
+    with torch._dynamo.config.patch(settings), _forwards_as_methods(block):
         yield
 
 
@@ -75,11 +75,6 @@ def _forwards_as_methods(block: nn.Module) -> Iterator[None]:
 
 def _call_forward(forward: Callable[..., Any], /, *args: Any, **kwargs: Any) -> Any:
     return forward(*args, **kwargs)
-
-
-def _patch_known(config: Any, settings: dict[str, Any]) -> AbstractContextManager[Any]:
-    """Patch those of the settings that this version of PyTorch has."""
-    return config.patch({name: value for name, value in settings.items() if hasattr(config, name)})
 
 
 def vary_length(tensor: torch.Tensor) -> torch.Tensor:
@@ -121,7 +116,7 @@ def lower_graph(backend: str | Callable[..., Any], graph: Any, inputs: Any) -> C
         # Backward repeats elementwise work, such as norms and gates, which saves a quarter of a Llama's activations.
         "ban_recompute_materialized_backward": False,
     }
-    autograd_settings = _patch_known(autograd_config, settings)
+    autograd_settings = autograd_config.patch(settings)
     with autograd_settings, inductor_config.patch(fallback_random=True):  # Dropout draws the masks of eager code.
         return lookup_backend(backend)(graph, inputs)
 

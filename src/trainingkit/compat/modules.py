@@ -13,7 +13,7 @@ from itertools import chain
 from operator import attrgetter
 from typing import Any
 
-from torch import Tensor, nn, optim
+from torch import Tensor, nn
 from torch.nn.modules import module as module_base
 from torch.nn.modules.batchnorm import _BatchNorm
 from torch.optim import Optimizer
@@ -143,23 +143,6 @@ def is_compile_wrapper(module: nn.Module) -> bool:
 def is_compiled_in_place(module: nn.Module) -> bool:
     """Return whether `module.compile()` has been called, which leaves no public trace."""
     return module.__dict__.get("_compiled_call_impl") is not None
-
-
-def reference_muon(groups: list[dict[str, Any]]) -> Optimizer:
-    """Return PyTorch's Muon, for its defaults. PyTorch 2.8 has none, and gets an optimizer with only those defaults."""
-    if hasattr(optim, "Muon"):
-        return optim.Muon(groups)
-    defaults = {
-        "lr": 1e-3,
-        "weight_decay": 0.1,
-        "momentum": 0.95,
-        "nesterov": True,
-        "ns_coefficients": (3.4445, -4.775, 2.0315),
-        "eps": 1e-7,
-        "ns_steps": 5,
-        "adjust_lr_fn": None,
-    }
-    return Optimizer(groups, defaults)
 
 
 def nested_schedulers(scheduler: object) -> Sequence[LRScheduler]:

@@ -11,7 +11,6 @@ from typing import Any
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
-from torch.distributed import P2POp
 from torch.distributed._functional_collectives import all_to_all_single_autograd
 from torch.distributed.device_mesh import DeviceMesh
 from torch.distributed.tensor import DTensor, Placement
@@ -158,16 +157,11 @@ def adopt_replaced_shards(module: nn.Module) -> None:
                 entry.reset_sharded_param()
 
 
-def reconnect_fsdp(model: nn.Module) -> bool:
-    """Make FSDP use its meshes' current process groups, and discard the state of an interrupted pass.
-
-    Returns:
-        False if a pass was interrupted and this PyTorch cannot recover from that, as before 2.13.
-    """
+def reconnect_fsdp(model: nn.Module) -> None:
+    """Make FSDP use its meshes' current process groups, and discard the state of an interrupted pass."""
     from torch.distributed.fsdp import FSDPModule
 
-    groups = _list_parameter_groups(model)
-    for group in groups:
+    for group in _list_parameter_groups(model):
         for info in (group.mesh_info, group.post_forward_mesh_info):
             if info is not None:
                 info.shard_process_group = info.mesh.get_group(info.shard_mesh_dim)
@@ -176,13 +170,9 @@ def reconnect_fsdp(model: nn.Module) -> bool:
             if hasattr(entry, "_unsharded_param"):
                 entry._unsharded_param.grad = None
     modules: list[Any] = [module for module in model.modules() if isinstance(module, FSDPModule)]
-    if not hasattr(FSDPModule, "reset_iter_state"):
-        states = [module._get_fsdp_state() for module in modules]
-        return all(each._training_state.name == "IDLE" for each in (*states, *groups))
     for module in modules:
         if module._get_fsdp_state()._is_root:
             module.reset_iter_state()
-    return True
 
 
 def _list_parameter_groups(model: nn.Module) -> list[Any]:
@@ -192,15 +182,14 @@ def _list_parameter_groups(model: nn.Module) -> list[Any]:
     for module in model.modules():
         if isinstance(module, FSDPModule):
             state: Any = module._get_fsdp_state()
-            own = state._fsdp_param_groups if hasattr(state, "_fsdp_param_groups") else [state._fsdp_param_group]
-            groups |= {id(group): group for group in own if group is not None}
+            groups |= {id(group): group for group in state._fsdp_param_groups}
     return list(groups.values())
 
 
 def allow_schedule_in_backward(stage: Any) -> None:
     """Let a pipeline schedule run a sharded module from within another graph's backward pass.
 
-    PyTorch 2.16's schedules switch FSDP to manual finalization, whose public setter refuses during any backward pass.
+    The schedules switch FSDP to manual finalization, whose public setter refuses during any backward pass.
     """
 
     def set_mode(enabled: bool) -> None:
@@ -210,18 +199,7 @@ def allow_schedule_in_backward(stage: Any) -> None:
         stage.set_manual_backward_finalization = set_mode
 
 
-class WithoutWarmUpToSelf:
-    """A mixin for `PipelineStage` that drops the warm-up messages between two stages of one rank.
-
-    PyTorch 2.11 sends them from a private method, and Gloo rejects them.
-    """
-
-    def _get_init_p2p_neighbors_ops(self: Any) -> list[P2POp]:
-        stage: Any = super()
-        return [each for each in stage._get_init_p2p_neighbors_ops() if each.group_peer != self.group_rank]
-
-
-class HandshakeOnHost(WithoutWarmUpToSelf):
+class HandshakeOnHost:
     """A mixin for `PipelineStage` that agrees on shapes in host memory if `uses_gloo` is set.
 
     PyTorch's private methods allocate these messages on the stage's device, from which Gloo cannot send.
@@ -238,10 +216,6 @@ class HandshakeOnHost(WithoutWarmUpToSelf):
         finally:
             self.device = device
 
-    def _get_init_p2p_neighbors_ops(self) -> list[P2POp]:
-        with self._on_host() as stage:
-            return stage._get_init_p2p_neighbors_ops()
-
     def _send_meta(self, *args: Any, **kwargs: Any) -> Any:
         with self._on_host() as stage:
             return stage._send_meta(*args, **kwargs)
@@ -249,21 +223,6 @@ class HandshakeOnHost(WithoutWarmUpToSelf):
     def _recv_meta(self, *args: Any, **kwargs: Any) -> Any:
         with self._on_host() as stage:
             return stage._recv_meta(*args, **kwargs)
-
-    def _warmup_forward_vote(self, *args: Any, **kwargs: Any) -> Any:
-        with self._on_host() as stage:
-            return stage._warmup_forward_vote(*args, **kwargs)
-
-    def _warmup_backward_result(self, *args: Any, **kwargs: Any) -> Any:
-        with self._on_host() as stage:
-            return stage._warmup_backward_result(*args, **kwargs)
-
-    def _shape_inference(self: Any, *args: Any, **kwargs: Any) -> Any:
-        """Run PyTorch 2.11's shape inference, sending Gloo's messages from the host but computing on the device."""
-        device = self.device
-        hook = self.submod.register_forward_pre_hook(lambda _, inputs: tuple(each.to(device) for each in inputs))
-        with hook, self._on_host() as stage:
-            return stage._shape_inference(*args, **kwargs)
 
 
 class ResizableBuffers:
@@ -283,8 +242,6 @@ class ResizableBuffers:
 
     def _validate_stage_tensors(self, *_args: Any, **_kwargs: Any) -> None:
         """Skip the comparison with the inferred shapes."""
-
-    _validate_fwd_input = _validate_fwd_outputs = _validate_stage_tensors  # their names in PyTorch 2.11
 
 
 def extend_warm_up(schedule: Any) -> None:

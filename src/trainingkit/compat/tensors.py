@@ -29,7 +29,6 @@ CPU_ATTENTION_BACKWARD = torch.ops.aten._scaled_dot_product_flash_attention_for_
 """Unlike the public function, these return and take the log-sum-exp."""
 NO_TORCH_FUNCTION: Any = torch._C._disabled_torch_function_impl
 """The `__torch_function__` of a tensor subclass that only wants `__torch_dispatch__`."""
-_function_modes = getattr(torch._C, "_len_torch_function_stack", lambda: 1)
 
 
 def version(tensor: Tensor) -> int:
@@ -88,10 +87,9 @@ def view_base(tensor: object) -> Tensor | None:
 
 
 def has_aliases(tensor: Tensor) -> bool:
-    """Return whether another tensor uses the same storage, or True if this PyTorch version cannot tell."""
-    count_users = getattr(torch._C, "_storage_Use_Count", None)
+    """Return whether another tensor uses the same storage."""
     storage = tensor.untyped_storage()
-    return count_users is None or count_users(storage._cdata) > 2  # The storage's Python object counts too.
+    return torch._C._storage_Use_Count(storage._cdata) > 2  # The storage's Python object counts too.
 
 
 def sparse_parts(tensor: Tensor) -> tuple[Tensor, Tensor]:
@@ -142,11 +140,8 @@ def copy_all(sources: list[torch.Tensor], targets: list[torch.Tensor]) -> None:
 
 
 def default_device_is_set() -> bool:
-    """Return whether a default device may be set. This is much faster than `torch.get_default_device`.
-
-    Returns True if this PyTorch version cannot tell.
-    """
-    return bool(_function_modes())
+    """Return whether a default device may be set. This is much faster than `torch.get_default_device`."""
+    return bool(torch._C._len_torch_function_stack())
 
 
 def never_compiled(function: Callable[..., Any]) -> Callable[..., Any]:
@@ -202,8 +197,5 @@ class CrossEntropyNode:
 
 
 def uses_tf32() -> bool:
-    """Return whether fp32 matmuls on a GPU use TF32. The old flag raises if a script has set PyTorch 2.9's new one."""
-    matmul = torch.backends.cuda.matmul
-    if torch.__version__ < "2.9":
-        return bool(matmul.allow_tf32)
-    return matmul.fp32_precision == "tf32"
+    """Return whether fp32 matmuls on a GPU use TF32. `allow_tf32` would raise if a script has set `fp32_precision`."""
+    return torch.backends.cuda.matmul.fp32_precision == "tf32"

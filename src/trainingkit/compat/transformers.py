@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import importlib
 import inspect
 import logging
 import sys
@@ -39,23 +38,6 @@ def set_attention_implementation(config: Any, name: str, *, nested: bool = True)
         nested: Whether the configurations inside this one, such as that of a vision tower, change too.
     """
     config._attn_implementation = name if nested else {"": name}
-
-
-def restrict_grouped_attention(is_allowed: Callable[[Any], bool]) -> None:
-    """Make transformers repeat the key-value heads instead of passing `enable_gqa`, unless `is_allowed(key)`.
-
-    It has no setting for this, so its check is replaced for the whole process. A later call replaces the restriction.
-    """
-    namespace = vars(importlib.import_module("transformers.integrations.sdpa_attention"))
-    if (check := namespace.get("use_gqa_in_sdpa")) is None:
-        return
-    original = getattr(check, "unrestricted", check)
-
-    def restricted(attention_mask: Any, key: Any, *args: Any, **kwargs: Any) -> bool:
-        return is_allowed(key) and original(attention_mask, key, *args, **kwargs)
-
-    vars(restricted)["unrestricted"] = original
-    namespace["use_gqa_in_sdpa"] = restricted
 
 
 def fp32_module_names(model: object) -> Collection[str]:

@@ -87,13 +87,12 @@ ONLINE_TRAINERS = Requirement("`trainingkit train` for a GRPO or RLOO script", "
 PARALLEL_PLANS = Requirement(
     "Tensor or expert parallelism", "transformers", "5.23", "split the model with parallel.shard or parallel.pipeline"
 )
-MODEL_PARALLELISM = Requirement("Model parallelism", "torch", "2.11", "keep the whole model on each device")
 RECIPES = (
     Requirement("A recipe", "transformers", "4.57", "run recipes in another environment"),
     Requirement("A recipe", "peft", "0.17", "run recipes in another environment"),
 )
 """Installing does not enforce these, because `launch` runs with whatever versions a tool pins."""
-REQUIREMENTS = (*RECIPES, TRAINER_SCRIPTS, ONLINE_TRAINERS, MODEL_PARALLELISM, PARALLEL_PLANS)
+REQUIREMENTS = (*RECIPES, TRAINER_SCRIPTS, ONLINE_TRAINERS, PARALLEL_PLANS)
 
 
 class MissingPatchTarget(ConfigError, AttributeError):

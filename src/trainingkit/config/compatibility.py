@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping, Sequence
 from typing import Any
 
-from trainingkit.compat.versions import MODEL_PARALLELISM, PARALLEL_PLANS, RECIPES, Requirement, installed_version
+from trainingkit.compat.versions import PARALLEL_PLANS, RECIPES, Requirement, installed_version
 from trainingkit.config.recipe import KitConfig, Recipe
 from trainingkit.config.rules import (
     BUDGET_OVERRIDES_RECOMPUTE,
@@ -92,9 +92,7 @@ def allows_layout(recipe: Recipe, layout: Mapping[str, Any], observed: Collectio
 
 
 def _requirements(parallel: ParallelSection) -> list[Requirement]:
-    if parallel.tensor > 1 or parallel.expert > 1:
-        return [MODEL_PARALLELISM, PARALLEL_PLANS]
-    return [MODEL_PARALLELISM] if parallel.spreads else []
+    return [PARALLEL_PLANS] if parallel.tensor > 1 or parallel.expert > 1 else []
 
 
 def checkpointing_mode(config: KitConfig) -> str:

@@ -14,6 +14,7 @@ import os
 import re
 import zlib
 from collections.abc import Iterable, Sequence
+from compression import zstd
 from dataclasses import dataclass
 from pathlib import Path
 from typing import IO, Any
@@ -27,7 +28,7 @@ SAMPLED_BLOCKS = 4096
 
 COMPRESSION_MAGIC = {b"\x1f\x8b": "gzip", b"BZh": "bz2", b"\xfd7zXZ\0": "xz", b"\x28\xb5\x2f\xfd": "zstd"}
 """Magic bytes of the supported compression formats."""
-READ_ERRORS = (OSError, EOFError, lzma.LZMAError, zlib.error, ImportError, ValueError)
+READ_ERRORS = (OSError, EOFError, lzma.LZMAError, zlib.error, zstd.ZstdError, ImportError, ValueError)
 """The exceptions that reading a damaged file can raise."""
 SKIP_ADVICE = "To train without such data, use --set data.skip_unusable=true (`data build`: --skip-unusable)."
 
@@ -256,15 +257,8 @@ def open_decompressed(path: Path) -> IO[bytes]:
 
     Raises:
         OSError: If the file cannot be read.
-        ImportError: If the file is compressed with zstd and pyarrow is not installed.
     """
     with open(path, "rb") as handle:
         kind = compression_format(handle.read(8))
-    openers: dict[str | None, Any] = {"gzip": gzip.open, "bz2": bz2.open, "xz": lzma.open, "zstd": _open_zstd}
+    openers: dict[str | None, Any] = {"gzip": gzip.open, "bz2": bz2.open, "xz": lzma.open, "zstd": zstd.open}
     return openers.get(kind, open)(path, "rb")
-
-
-def _open_zstd(path: Path, mode: str) -> Any:
-    import pyarrow
-
-    return pyarrow.CompressedInputStream(pyarrow.OSFile(str(path), mode), "zstd")

@@ -211,8 +211,7 @@ def unreserved_bytes(device: torch.device) -> int:
 def pinned_bytes(device: torch.device) -> int:
     """Return the host memory that PyTorch has pinned in this process, including the freed blocks that it keeps."""
     statistics = torch.cuda.host_memory_stats() if is_gpu(device) else {}
-    # Older releases count the kept blocks only as reserved, and newer ones as allocated.
-    return max(statistics.get(f"{kind}_bytes.current", 0) for kind in ("allocated", "reserved"))
+    return statistics.get("allocated_bytes.current", 0)
 
 
 def cap_allocator(device: torch.device) -> int:

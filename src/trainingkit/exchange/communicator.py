@@ -210,8 +210,7 @@ class Communicator:
 
 def _all_gather_rows(rows: torch.Tensor, row: torch.Tensor, **options: Any) -> Any:
     """Gather into one tensor, because NCCL would copy each entry of a list separately."""
-    gather = getattr(dist, "all_gather_single", None) or dist.all_gather_into_tensor  # its name before PyTorch 2.13
-    return gather(rows.view(-1), row, **options)
+    return dist.all_gather_single(rows.view(-1), row, **options)
 
 
 def _connect_fan_out(group: dist.ProcessGroup) -> FanOut | None:

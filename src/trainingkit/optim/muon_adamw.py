@@ -22,7 +22,6 @@ from torch import Tensor
 from torch.optim import AdamW, Optimizer
 
 from trainingkit.cluster.machine import has_fast_bf16
-from trainingkit.compat.modules import reference_muon
 from trainingkit.device import gpu_supports
 from trainingkit.optim import muon_update
 from trainingkit.optim.matrix_layout import Layout
@@ -109,7 +108,7 @@ def form_without_communication(device: torch.device) -> str:
 def _build_meta_muon(group: Group) -> Optimizer:
     """Build torch's Muon on meta tensors, to validate the group's settings and fill in the defaults."""
     matrices = [torch.empty(p.shape, device="meta").flatten(1) for p in group["params"]]
-    return reference_muon([{**group, "params": matrices}])
+    return torch.optim.Muon([{**group, "params": matrices}])
 
 
 _FACTORIES: dict[str, Callable[[Group], Optimizer]] = {"muon": _build_meta_muon, "adamw": lambda group: AdamW([group])}

@@ -14,7 +14,6 @@ from torch.distributed.device_mesh import DeviceMesh
 from trainingkit.cluster.backends import GLOO, backends_in_use
 from trainingkit.cluster.groups import new_group, new_replica_group
 from trainingkit.compat.distributed import bind_mesh, forget_meshes, set_group_timeout
-from trainingkit.compat.versions import MODEL_PARALLELISM
 from trainingkit.parallel.section import Degrees
 
 REPLICATE = "replicate"
@@ -47,7 +46,6 @@ class Mesh:
     """
 
     def __init__(self, degrees: Degrees, device_type: str, *, timeout_s: float = 300.0) -> None:
-        MODEL_PARALLELISM.check()
         forget_meshes()
         self.degrees = degrees
         self._device_type = device_type

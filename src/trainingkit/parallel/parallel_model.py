@@ -17,7 +17,6 @@ from trainingkit.cluster.messages import all_gather_json
 from trainingkit.codec import Codec
 from trainingkit.compat.parallel import reconnect_fsdp
 from trainingkit.compat.tensors import stacked_norms
-from trainingkit.core.errors import ClusterError
 from trainingkit.core.ring import ring_bytes
 from trainingkit.device import to_device
 from trainingkit.models.deferred import materialize
@@ -71,21 +70,11 @@ class ParallelModel:
         return {name: self.mesh.stage_group(positions) for name, positions in self.tied_stages.items()}
 
     def reconnect(self) -> None:
-        """Continue in a new default process group, whose other replicas may differ. Every rank must call this.
-
-        Raises:
-            ClusterError: If this PyTorch cannot recover from the pass that the change has interrupted.
-        """
+        """Continue in a new default process group, whose other replicas may differ. Every rank must call this."""
         self.mesh.reconnect()
         if isinstance(self.module, Pipeline):
             self.module.forget_schedules()
-        if not reconnect_fsdp(self.module):
-            raise ClusterError(
-                "FSDP cannot continue after the pass that a lost worker has interrupted.",
-                found=f"PyTorch {torch.__version__}",
-                expected="PyTorch 2.13 or later",
-                next_step="Continue with `trainingkit resume`.",
-            )
+        reconnect_fsdp(self.module)
         self.shards.refresh_views()
 
     def all_agree(self, condition: bool) -> bool:

@@ -4,6 +4,7 @@ import bz2
 import gzip
 import json
 import lzma
+from compression import zstd
 from pathlib import Path
 
 import numpy as np
@@ -44,6 +45,7 @@ def parquet(path: Path, columns: dict) -> None:
         ("a.txt.gz", lambda text: gzip.compress(text.encode())),
         ("a.bz2", lambda text: bz2.compress(text.encode())),
         ("a.txt.xz", lambda text: lzma.compress(text.encode())),
+        ("a.txt.zst", lambda text: zstd.compress(text[:9].encode()) + zstd.compress(text[9:].encode())),
         ("a.txt.gz", lambda text: gzip.compress(text.encode("utf-16"))),
     ],
 )
@@ -97,6 +99,8 @@ def test_non_text_files_are_skipped_on_request_and_named(tmp_path: Path) -> None
         ("a.txt", b"version https://git-lfs.github.com/spec/v1\noid sha256:1\nsize 1\n", "git lfs pull"),
         ("a.png", b"\x89PNG\r\n\x1a\n\0\0", "no text"),
         ("a.txt.gz", gzip.compress(b"text " * 9999, mtime=0)[:40], "damaged"),
+        pytest.param("a.txt.zst", zstd.compress(b"text " * 9999)[:-4], "damaged", id="cut-zstd"),
+        pytest.param("a.txt.zst", zstd.compress(b"text")[:4] + b"\xff" * 40, "damaged", id="invalid-zstd"),
         pytest.param("a.jsonl", b"[" * 10**5, "nested too deeply", id="nested"),
     ],
 )

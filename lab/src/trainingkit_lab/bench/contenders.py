@@ -11,7 +11,6 @@ method. To add a method, register its builder in `CONTENDERS`.
 
 from __future__ import annotations
 
-import inspect
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
 from dataclasses import dataclass
@@ -189,10 +188,7 @@ def find_builder(method: str) -> Builder:
 
 def data_parallel(model: nn.Module, group: dist.ProcessGroup, **options: Any) -> DistributedDataParallel:
     """Wrap a model in DDP that broadcasts neither weights nor buffers, since all ranks use the same seed."""
-    # PyTorch 2.13 deprecates `broadcast_buffers`, and older versions lack its replacement.
-    is_renamed = "forward_sync_buffers" in inspect.signature(DistributedDataParallel).parameters
-    options["forward_sync_buffers" if is_renamed else "broadcast_buffers"] = False
-    return DistributedDataParallel(model, process_group=group, init_sync=False, **options)
+    return DistributedDataParallel(model, process_group=group, init_sync=False, forward_sync_buffers=False, **options)
 
 
 def bucketed_data_parallel(model: nn.Module, group: dist.ProcessGroup) -> DistributedDataParallel:

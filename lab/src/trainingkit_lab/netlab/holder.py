@@ -34,7 +34,7 @@ from trainingkit_lab.netlab.relay import load_counters
 from trainingkit_lab.netlab.spec import DEVICE, LabSpec, host_name, spec_from_json
 from trainingkit_lab.netlab.users import switch_user
 
-NAMESPACE_FLAGS = linux.CLONE_NEWNS | linux.CLONE_NEWPID | linux.CLONE_NEWNET | linux.CLONE_NEWUTS | linux.CLONE_NEWIPC
+NAMESPACE_FLAGS = os.CLONE_NEWNS | os.CLONE_NEWPID | os.CLONE_NEWNET | os.CLONE_NEWUTS | os.CLONE_NEWIPC
 
 
 def main() -> int:
@@ -64,12 +64,12 @@ def enter_namespaces() -> None:
     """Enter new namespaces, through a user namespace if privileges are lacking. Raises OSError if refused."""
     if os.geteuid() == 0:
         try:
-            linux.unshare(NAMESPACE_FLAGS)
+            os.unshare(NAMESPACE_FLAGS)
             return
         except PermissionError:
             pass
     uid, gid = os.geteuid(), os.getegid()
-    linux.unshare(NAMESPACE_FLAGS | linux.CLONE_NEWUSER)
+    os.unshare(NAMESPACE_FLAGS | os.CLONE_NEWUSER)
     linux.map_to_root(uid, gid)
 
 

@@ -1,4 +1,4 @@
-"""Wrappers for system calls that Python 3.11 lacks: unshare, setns, mount and sethostname. Each raises OSError."""
+"""Wrappers for system calls that Python lacks, such as mount, and helpers for namespaces. Each raises OSError."""
 
 from __future__ import annotations
 
@@ -10,12 +10,6 @@ import signal
 from collections.abc import Iterator
 from pathlib import Path
 
-CLONE_NEWNS = 0x00020000
-CLONE_NEWUTS = 0x04000000
-CLONE_NEWIPC = 0x08000000
-CLONE_NEWUSER = 0x10000000
-CLONE_NEWPID = 0x20000000
-CLONE_NEWNET = 0x40000000
 MS_RDONLY = 1
 MS_REMOUNT = 32
 MS_BIND = 4096
@@ -37,16 +31,6 @@ def _check_errno(result: int, call: str) -> None:
         raise OSError(number, f"{call}: {os.strerror(number)}")
 
 
-def unshare(flags: int) -> None:
-    """Move this process into new namespaces. A new PID namespace applies only to its future children."""
-    _check_errno(_libc().unshare(flags), "unshare")
-
-
-def setns(handle: int) -> None:
-    """Enter the namespace of an open /proc/PID/ns/* file."""
-    _check_errno(_libc().setns(handle, 0), "setns")
-
-
 def mount(source: str, target: str, kind: str = "", flags: int = 0) -> None:
     """Call mount(2) without file system options."""
     arguments = (source.encode(), target.encode(), kind.encode() or None, ctypes.c_ulong(flags), None)
@@ -56,11 +40,6 @@ def mount(source: str, target: str, kind: str = "", flags: int = 0) -> None:
 def unmount(target: str, flags: int = 0) -> None:
     """Call umount2(2)."""
     _check_errno(_libc().umount2(target.encode(), flags), f"umount {target}")
-
-
-def set_host_name(name: str) -> None:
-    """Set the host name in this process's UTS namespace."""
-    _check_errno(_libc().sethostname(name.encode(), len(name)), "sethostname")
 
 
 def die_with_parent() -> None:
@@ -85,10 +64,10 @@ def inside(handle: int) -> Iterator[None]:
     """Temporarily enter another network namespace. The process must be single-threaded."""
     home = open_namespace("net")
     try:
-        setns(handle)
+        os.setns(handle)
         yield
     finally:
-        setns(home)
+        os.setns(home)
         os.close(home)
 
 

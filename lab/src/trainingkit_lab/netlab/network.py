@@ -25,6 +25,7 @@ import mmap
 import os
 import random
 import signal
+import socket
 import subprocess
 import traceback
 from collections.abc import Mapping, Sequence
@@ -78,8 +79,8 @@ class HostNamespaces:
 
     def enter(self) -> None:
         """Move this process into the emulated host's namespaces."""
-        linux.setns(self.net)
-        linux.setns(self.uts)
+        os.setns(self.net)
+        os.setns(self.uts)
 
 
 @dataclass(frozen=True)
@@ -178,7 +179,7 @@ def has_netem() -> bool:
 def enter_host(network: Network, host: int) -> None:
     """Move this process into a host's namespaces, and mount its /etc/hosts and its disk."""
     network.hosts[host].enter()
-    linux.unshare(linux.CLONE_NEWNS)
+    os.unshare(os.CLONE_NEWNS)
     write_hosts_file(network.spec, host)
     if network.spec.disks is not None:
         HostDisk(Path(network.spec.disks, host_name(host))).mount()
@@ -207,12 +208,12 @@ def write_hosts_file(spec: LabSpec, own: int) -> None:
 def _make_namespaces(name: str) -> HostNamespaces:
     home_net, home_uts = linux.open_namespace("net"), linux.open_namespace("uts")
     try:
-        linux.unshare(linux.CLONE_NEWNET | linux.CLONE_NEWUTS)
-        linux.set_host_name(name)
+        os.unshare(os.CLONE_NEWNET | os.CLONE_NEWUTS)
+        socket.sethostname(name)
         return HostNamespaces(linux.open_namespace("net"), linux.open_namespace("uts"))
     finally:
-        linux.setns(home_net)
-        linux.setns(home_uts)
+        os.setns(home_net)
+        os.setns(home_uts)
         os.close(home_net)
         os.close(home_uts)
 

@@ -89,8 +89,6 @@ def _serve(descriptor: str, script: str, *arguments: str) -> None:
 
 def _run_on_host(client: socket.socket) -> None:
     """Enter the client's namespaces, and run its module in a child, since only children enter a PID namespace."""
-    from trainingkit_lab.netlab.linux import setns
-
     request, files, _, _ = socket.recv_fds(client, REQUEST_BYTES, len(STREAMS) + len(NAMESPACES))
     argv, environment, cwd = json.loads(request)
     own = [Path(f"/proc/self/ns/{kind}").stat() for kind in NAMESPACES]
@@ -98,7 +96,7 @@ def _run_on_host(client: socket.socket) -> None:
         os.dup2(files[stream], stream)
     for namespace, current in zip(files[len(STREAMS) :], own, strict=True):
         if not os.path.samestat(os.fstat(namespace), current):
-            setns(namespace)
+            os.setns(namespace)
     for file in files:
         os.close(file)
     if child := os.fork():

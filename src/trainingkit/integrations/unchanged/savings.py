@@ -25,6 +25,7 @@ from trainingkit.config.recipe import KitConfig
 from trainingkit.config.sections import ScriptSection
 from trainingkit.core.errors import TrainingKitError, is_out_of_memory
 from trainingkit.core.logging import LOG, Detail
+from trainingkit.device import disable_cudnn_attention
 from trainingkit.integrations.unchanged.probing import (
     can_compute_in_fp32,
     disable_model_autocast,
@@ -50,7 +51,7 @@ from trainingkit.models.streaming import WeightCache
 from trainingkit.precision.int8 import BACKWARD, FORWARD, MIN_VOCABULARY, Int8Matmul, matmul_shape, unsupported_reason
 from trainingkit.precision.int8_calibration import accurate_passes, calibrate
 from trainingkit.trainer.session.session import Session
-from trainingkit.trainer.setup.packing_and_fusion import KernelChooser, select_attention_kernels
+from trainingkit.trainer.setup.packing_and_fusion import KernelChooser
 
 # The savings, by the names of their settings.
 FP32 = "skip_slow_bf16"
@@ -118,7 +119,6 @@ class Savings:
                 self._unused[name] = reason
         if not self._candidates():
             return
-        select_attention_kernels(self._device, skips_padding=False)
         check = self._record_reference(partial(probe, self._samples))
         if check is None:
             return
@@ -344,7 +344,7 @@ class Savings:
             self._remove(UNPAD)
             self._unused[UNPAD] = "the first batch has no padding that can be skipped"
             return
-        select_attention_kernels(self._device, skips_padding=True)
+        disable_cudnn_attention(self._device)
         if self._removers[0].skips == {PREFIXES}:
             self._used[UNPAD] = "only shared prompts are skipped, since the first batch has no padding to check"
         elif PREFIXES in self._removers[0].skips:

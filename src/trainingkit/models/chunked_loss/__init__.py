@@ -14,7 +14,7 @@ columns of each chunk, so the weight is not copied and gets no gradient.
 
 Under tensor parallelism, each rank does all this for its part of the vocabulary (`vocabulary.py`).
 
-PyTorch's `linear_cross_entropy` is not used: version 2.11 lacks it, and it cannot soft-cap logits.
+PyTorch's `linear_cross_entropy` is not used, because it cannot soft-cap logits.
 """
 
 from __future__ import annotations

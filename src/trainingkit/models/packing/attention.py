@@ -31,11 +31,10 @@ from trainingkit.compat.tensors import never_compiled, view_base
 from trainingkit.compat.transformers import (
     attention_implementation,
     resized_mask,
-    restrict_grouped_attention,
     set_attention_implementation,
 )
 from trainingkit.core.logging import LOG
-from trainingkit.device import gpu_supports, is_gpu
+from trainingkit.device import is_gpu
 from trainingkit.kernels.layers import attention_spans
 from trainingkit.models.packing.cpu_varlen import cpu_varlen
 from trainingkit.models.packing.layout import PackedLayout, group_by_length
@@ -234,20 +233,6 @@ def traceable_masks(inputs: Iterable[Any]) -> Iterator[None]:
     yield
     if TALLY.is_counting and any(mask.ran_in_graph and is_gpu(mask.device) for mask in masks):
         TALLY.hit(VARLEN_ATTENTION)
-
-
-def avoid_math_attention(device: torch.device) -> None:
-    """Keep grouped key-value heads from selecting PyTorch's math kernel, which saves [heads, tokens, tokens] values.
-
-    Before PyTorch 2.14, the only other kernel that accepts them is flash attention, which needs 16 bits and compute
-    capability 8.0. With repeated heads, the memory-efficient kernel runs. This also applies to padded batches.
-    On a CPU, only PyTorch 2.8 needs repeated heads.
-    """
-    if device.type == "cpu" and torch.__version__ < "2.9":
-        restrict_grouped_attention(lambda _key: False)
-    elif is_gpu(device) and torch.__version__ < "2.14":
-        has_flash = gpu_supports(device, torch.bfloat16)
-        restrict_grouped_attention(lambda key: not key.is_cuda or (has_flash and _compute_dtype(key) != torch.float32))
 
 
 def register_packed_attention(base: str) -> str:

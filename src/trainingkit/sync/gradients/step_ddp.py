@@ -64,7 +64,7 @@ def wrap_in_ddp(
     """Align a model's parameters across ranks, and wrap it in DDP with a fixed bucket layout.
 
     Buffers are not broadcast. The trainer aligns the persistent ones at the start of each step, where the wait is
-    recorded as a stall. `broadcast_buffers` is deprecated, but older versions of PyTorch lack its replacement.
+    recorded as a stall.
 
     Args:
         kind: The DDP subclass to use, such as `StepDDP`.
@@ -72,17 +72,15 @@ def wrap_in_ddp(
     """
     silence_unused_parameters_warning()
     align_model(model, group, buffers=False)
-    with warnings.catch_warnings():
-        warnings.filterwarnings("ignore", "`broadcast_buffers` is deprecated", FutureWarning)
-        return (kind or VectorsLastDDP)(
-            model,
-            process_group=group,
-            bucket_cap_mb=bucket_size_mb(trainable_elements(model), bucket_mb),
-            init_sync=False,
-            broadcast_buffers=False,
-            find_unused_parameters=True,
-            gradient_as_bucket_view=bucket_views and kind is not None and kind.SUPPORTS_BUCKET_VIEWS,
-        )
+    return (kind or VectorsLastDDP)(
+        model,
+        process_group=group,
+        bucket_cap_mb=bucket_size_mb(trainable_elements(model), bucket_mb),
+        init_sync=False,
+        forward_sync_buffers=False,
+        find_unused_parameters=True,
+        gradient_as_bucket_view=bucket_views and kind is not None and kind.SUPPORTS_BUCKET_VIEWS,
+    )
 
 
 def _should_keep_log_record(record: logging.LogRecord) -> bool:

@@ -428,11 +428,7 @@ class StepCounter:
 
 
 def calling_scaler() -> GradScaler | None:
-    """Return the GradScaler that is calling the optimizer, for scripts that did not set `sync.scaler`.
-
-    Only the scaler's own frame is inspected. Before Python 3.13, reading `f_locals` keeps a frame's values alive, which
-    in the script's frame would include its activations.
-    """
+    """Return the GradScaler that is calling the optimizer, for scripts that did not set `sync.scaler`."""
     frame = sys._getframe(1)
     for _ in range(SCALER_FRAMES):
         if frame.f_code is GradScaler.step.__code__:

@@ -42,7 +42,6 @@ from trainingkit.precision.int8_calibration import Pass, accurate_passes, calibr
 from trainingkit.trainer.batch import IGNORED, count_targets, to_device
 from trainingkit.trainer.memory_model import int8_layers
 from trainingkit.trainer.session.session import Session
-from trainingkit.trainer.setup.packing_and_fusion import select_attention_for
 from trainingkit.trainer.tuning.block_trial import choose_by_block, trial_batch
 from trainingkit.trainer.tuning.compiling import format_features
 from trainingkit.trainer.tuning.first_batch import FirstBatch, FirstBlock
@@ -96,7 +95,6 @@ class Int8Base:
         if pipeline is not None:
             first_layer = next((name for name, each in model.named_modules() if each in self._layers[:1]), "")
             self._key["case"] += f", from {first_layer}"
-        select_attention_for(model, session.device)  # The trial and the calibration precede packing.
         self._wanted, self._reason = self._plan() if self._is_forced or self._is_automatic() else (set(), "")
         self.offloaded: list[Tensor] = [layer.weight for layer in self._layers] if self._wanted else []
 

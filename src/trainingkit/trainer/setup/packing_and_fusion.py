@@ -31,7 +31,7 @@ from trainingkit.models.attention import PORTABLE_ATTENTION
 from trainingkit.models.forward_wrappers import Slot, is_wrapped
 from trainingkit.models.fused import COMPILED, FUSED, REFERENCE, Fusion, find_fusions, random_tensor
 from trainingkit.models.packing import Form, PackingResult, is_token_batch, remove_padding
-from trainingkit.models.packing.attention import avoid_math_attention, use_packed_sdpa
+from trainingkit.models.packing.attention import use_packed_sdpa
 from trainingkit.models.packing.documents import attend_within_documents, document_attention
 from trainingkit.models.packing.tiled import find_tiled_attention
 from trainingkit.models.proxy_weights import stand_in_weights
@@ -77,19 +77,6 @@ def wants_fused_kernels(config: KitConfig) -> bool:
     """Return whether `run.fused_kernels` applies. "auto" covers the models that transformers loads."""
     is_checkpoint = isinstance(config, Recipe) and config.model.get("kind") == "hf"
     return config.run.fused_kernels == "on" or (config.run.fused_kernels == "auto" and is_checkpoint)
-
-
-def select_attention_kernels(device: torch.device, *, skips_padding: bool) -> None:
-    """Rule out the attention kernels that would be slow or large on this device, for a recipe or a script."""
-    avoid_math_attention(device)
-    if skips_padding:
-        disable_cudnn_attention(device)
-
-
-def select_attention_for(model: nn.Module, device: torch.device) -> None:
-    """Select the attention kernels of a transformers model. Call this before its first forward pass."""
-    if _is_transformers_model(model):
-        select_attention_kernels(device, skips_padding=False)
 
 
 def apply_packing(
@@ -165,7 +152,7 @@ def separate_documents(model: nn.Module, recipe: Recipe, corpus: Corpus, device:
         reason = attend_within_documents(model, end_id, corpus.info.seq_len or 0, in_fp32=partial(_in_fp32, model))
     if (documents := document_attention(model)) is None:
         return f"Note: the model sees across the documents of a sample, despite data.document_attention: {reason}."
-    select_attention_kernels(device, skips_padding=True)
+    disable_cudnn_attention(device)
     documents.varlen.verify(device)
     return None
 
@@ -173,8 +160,7 @@ def separate_documents(model: nn.Module, recipe: Recipe, corpus: Corpus, device:
 def _prepare_packing(
     model: nn.Module, recipe: Recipe, corpus: Corpus, device: torch.device, unused: dict[str, str]
 ) -> Any:
-    """Select the attention kernels, and return a batch for the check, or None if there is no padding to remove."""
-    select_attention_for(model, device)
+    """Return a batch for the check of packing, or None if there is no padding to remove."""
     is_supported = _is_transformers_model(model)
     if recipe.batch.packing == "off" or not is_supported:
         unused[PACKING] = "batch.packing is 'off'" if is_supported else "it needs a transformers model"
@@ -183,7 +169,7 @@ def _prepare_packing(
     if "input_ids" not in batch or not (corpus.info.variable_length or "attention_mask" in batch):
         unused[PACKING] = "the samples have no padding"
         return None
-    select_attention_kernels(device, skips_padding=True)
+    disable_cudnn_attention(device)
     return batch
 
 

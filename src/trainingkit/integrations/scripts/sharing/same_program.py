@@ -16,7 +16,6 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, S
 from pathlib import Path
 from typing import Any
 
-from trainingkit.compat.python import scandir_owners
 from trainingkit.compat.trainer import replaced
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.gate import Gate, is_secret_variable
@@ -141,8 +140,7 @@ def in_common_order() -> Iterator[None]:
         if work is not None:
             listings = _OrderedListings(Path(work), markers)
             undo.enter_context(replaced(os, "listdir", listings.listdir))
-            for owner in scandir_owners():
-                undo.enter_context(replaced(owner, "scandir", listings.scandir))
+            undo.enter_context(replaced(os, "scandir", listings.scandir))
             undo.enter_context(in_spawned_processes("trainingkit_order", _order_listings))
         yield
 

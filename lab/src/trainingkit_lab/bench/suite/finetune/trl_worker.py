@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import importlib
-import inspect
 import json
 import sys
 import time
@@ -41,8 +40,7 @@ class Exchange:
             self._shared = torch.nn.utils.parameters_to_vector(self._trained).detach()
             return
         ddp = torch.nn.parallel.DistributedDataParallel
-        is_renamed = "forward_sync_buffers" in inspect.signature(ddp).parameters
-        options = {"init_sync": False, "forward_sync_buffers" if is_renamed else "broadcast_buffers": False}
+        options = {"init_sync": False, "forward_sync_buffers": False}
         hooks = "torch.distributed.algorithms.ddp_comm_hooks"
         if settings["method"] == "ddp":
             self.module = ddp(model, gradient_as_bucket_view=True, **options)

@@ -80,7 +80,7 @@ class Meter:
         self.gauges: dict[str, Callable[[], float]] = {}
         self.phase = UNREPORTED
         # A Python function would make every call several times slower. This one is built in, takes the profiler's
-        # three arguments, and counts its calls as misses. From Python 3.12, cProfile cannot pause a single thread.
+        # three arguments, and counts its calls as misses. cProfile cannot pause a single thread.
         self._events = functools.lru_cache(maxsize=0)(slice)
         self.profiler: Any = None
         self._store_requests: set[tuple[str, tuple[str, ...]]] = set()
