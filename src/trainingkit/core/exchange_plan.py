@@ -15,12 +15,12 @@ all ranks get the same result.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, replace
 from functools import cache, cached_property
 from typing import Any, Literal, NamedTuple
 
-from trainingkit.core.plainsum import plain_sum
 from trainingkit.core.topology import Topology
 
 RING, GATHER, SHARDED, HIERARCHICAL = "ring", "gather", "sharded", "hierarchical"
@@ -100,7 +100,7 @@ class ExchangePlan:
     def link_loads(self) -> list[LinkLoad]:
         """The traffic of one exchange, for each host."""
         by_host = zip(*self._phases, strict=True)
-        return [LinkLoad(*map(plain_sum, zip(*phases, strict=True))) for phases in by_host]
+        return [LinkLoad(*map(math.fsum, zip(*phases, strict=True))) for phases in by_host]
 
     @cached_property
     def bottleneck(self) -> Bottleneck:
@@ -113,7 +113,7 @@ class ExchangePlan:
         The phases of one bucket follow each other, and those of different buckets overlap.
         """
         overlapped = self.bottleneck.seconds_per_byte
-        in_turn = plain_sum(_find_bottleneck(self.topology, phase).seconds_per_byte for phase in self._phases)
+        in_turn = math.fsum(_find_bottleneck(self.topology, phase).seconds_per_byte for phase in self._phases)
         return message_bytes * (overlapped + (in_turn - overlapped) / max(1, buckets))
 
     def seconds(self, message_bytes: float, buckets: int = 1) -> float:

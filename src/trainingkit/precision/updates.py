@@ -10,6 +10,7 @@ A model that the user cast to bf16 is updated as usual, with a warning if many u
 
 from __future__ import annotations
 
+import math
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
@@ -19,7 +20,6 @@ from torch import nn
 from torch.optim import Optimizer
 
 from trainingkit.compat.modules import step_without_hooks
-from trainingkit.core.plainsum import plain_sum
 from trainingkit.kernels.reference.bits import random_bits
 from trainingkit.models.parameters import mark_proxy, parameter_of
 
@@ -110,7 +110,7 @@ class MonitoredUpdates(OptimizerStepper):
         after = [_take_elements(parameter, element_indices) for parameter, element_indices in places]
         moved = sum(int(((old != new) & on).sum()) for old, new, on in zip(before, after, counted, strict=True))
         self._lost_fractions.append(1.0 - moved / max(1, sum(int(on.sum()) for on in counted)))
-        lost = plain_sum(self._lost_fractions) / SAMPLES
+        lost = math.fsum(self._lost_fractions) / SAMPLES
         if len(self._lost_fractions) == SAMPLES and lost > LOST_WARNING_FRACTION:
             self._notify(
                 f"{lost:.0%} of the elements of bf16 parameters do not change in an update, because the update is too "

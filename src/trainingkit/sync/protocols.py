@@ -21,7 +21,6 @@ from torch import nn
 from torch.distributed import ProcessGroup
 
 from trainingkit.compat.tensors import norms
-from trainingkit.core.plainsum import plain_sum
 from trainingkit.sync.auto.levels import PLAIN, FormatChoice, Level, LevelChange
 from trainingkit.sync.parameters import parameter_names
 from trainingkit.sync.replica import SINGLE_RANK, Replica
@@ -122,7 +121,7 @@ class LoopHooks:
             values = [norms([gradient])[0] for gradient in gradients.values()]
         else:
             values = norms(list(gradients.values()))
-        return dict(zip(gradients, values, strict=True)), math.sqrt(plain_sum(norm * norm for norm in values))
+        return dict(zip(gradients, values, strict=True)), math.sqrt(math.fsum(norm * norm for norm in values))
 
     @property
     def replica(self) -> Replica:

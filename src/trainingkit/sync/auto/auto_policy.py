@@ -12,6 +12,7 @@ Where streaming lets the ranks be several steps apart, they gather them once in 
 from __future__ import annotations
 
 import contextlib
+import math
 import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -20,7 +21,6 @@ from typing import Any
 from trainingkit.codec import parse
 from trainingkit.core.errors import CheckpointError, ConfigError
 from trainingkit.core.logging import LOG
-from trainingkit.core.plainsum import plain_sum
 from trainingkit.core.units import format_rate, format_seconds
 from trainingkit.sync.auto.decision import Decision, Job, find_remedy, forecast_hosts
 from trainingkit.sync.auto.estimates import JobCosts
@@ -453,7 +453,7 @@ class AutoPolicy(Policy):
         window = self._observed.history.window()
         if not self._settings.balances or self._observed.history.steps >= BALANCING_STEPS:
             return window
-        speed = plain_sum(1.0 / batch_s for batch_s in self._observed.history.batch_seconds(self._network.hosts))
+        speed = math.fsum(1.0 / batch_s for batch_s in self._observed.history.batch_seconds(self._network.hosts))
         return window.scaled(1.0 / max(1.0, speed * window.compute_s)) if speed else window
 
     def _describe_job(self, levels: Sequence[Level]) -> Job:
@@ -464,7 +464,7 @@ class AutoPolicy(Policy):
         return Job(
             lambda _ranks: loads,
             update_s=self._costs.trial_s,
-            imbalance=window.compute_s * plain_sum(1.0 / batch_s for batch_s in self._hosts),
+            imbalance=window.compute_s * math.fsum(1.0 / batch_s for batch_s in self._hosts),
             can_hide=self._costs.can_hide,
             overlap=window.hide_s / window.compute_s,
             shared=window.shared,

@@ -26,6 +26,7 @@ SIMD width, so all ranks, replays and resumed runs make the same choice.
 from __future__ import annotations
 
 import heapq
+import math
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import astuple, dataclass, replace
@@ -37,7 +38,6 @@ from torch import Tensor
 from trainingkit.codec import parse
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
-from trainingkit.core.plainsum import plain_sum
 from trainingkit.exchange.parts import Part, Piece
 from trainingkit.sync.auto.levels import MOMENT_WARMUP_STEPS, FormatChoice, Level
 from trainingkit.sync.format_candidates import DENSE_CANDIDATES, TOP_K_FORMATS, format_candidates
@@ -328,7 +328,7 @@ def total_bytes(buckets: Sequence[BucketErrors], codecs: Sequence[str]) -> int:
 
 def total_expected_error(buckets: Sequence[BucketErrors], codecs: Sequence[str]) -> float:
     """Return the total expected squared error."""
-    return plain_sum(each.error(codec) for each, codec in zip(buckets, codecs, strict=True))
+    return math.fsum(each.error(codec) for each, codec in zip(buckets, codecs, strict=True))
 
 
 def interpolate(x: float, knots: Sequence[float], values: Sequence[float]) -> float:
@@ -397,9 +397,9 @@ def block_statistics(blocks: Tensor) -> ValueStats:
     peaks = magnitudes.view(-1, NARROW_BLOCK).amax(-1)
     rows = _row_sums(magnitudes)
     return ValueStats(
-        energy=plain_sum(_row_sums(magnitudes * magnitudes).tolist()),
-        peaks=NARROW_BLOCK * plain_sum((peaks * peaks).tolist()),
-        spread=plain_sum((rows * rows).tolist()) / WIDE_BLOCK,
+        energy=math.fsum(_row_sums(magnitudes * magnitudes).tolist()),
+        peaks=NARROW_BLOCK * math.fsum((peaks * peaks).tolist()),
+        spread=math.fsum((rows * rows).tolist()) / WIDE_BLOCK,
         count=blocks.numel(),
     )
 

@@ -14,7 +14,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, replace
 
 from trainingkit.core.exchange_plan import ExchangePlan, plan_exchange
-from trainingkit.core.plainsum import plain_sum
 from trainingkit.core.topology import Topology
 from trainingkit.core.units import format_rate
 from trainingkit.sync.auto.extra_steps import Pretraining
@@ -273,7 +272,7 @@ def find_remedy(job: Job, hosts: Sequence[float], links: Links, *, ranks: int | 
 def _divide_batch(job: Job, hosts: Sequence[float]) -> tuple[float, ...]:
     """Return each host's fraction of the batch, in whole samples if their number is known."""
     weights = job.shares or [1.0 / sample_s for sample_s in hosts]
-    shares = tuple(weight / plain_sum(weights) for weight in weights)
+    shares = tuple(weight / math.fsum(weights) for weight in weights)
     if job.shares or job.samples is None:
         return shares
     counts = [int(share * job.samples) for share in shares]

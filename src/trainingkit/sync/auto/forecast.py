@@ -33,10 +33,10 @@ These pure functions use only sums, products and comparisons, so that every rank
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from trainingkit.core.plainsum import plain_sum
 from trainingkit.sync.auto.levels import Level
 
 ASSUMED_OVERLAP = 0.15
@@ -93,7 +93,7 @@ class ExchangeLoad:
     @property
     def sent_bytes(self) -> float:
         """The bytes sent per exchange."""
-        return plain_sum(self.bucket_bytes)
+        return math.fsum(self.bucket_bytes)
 
     @property
     def step_bytes(self) -> float:

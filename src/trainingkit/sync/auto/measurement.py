@@ -28,7 +28,6 @@ from torch.futures import Future
 
 from trainingkit.cluster.groups import GROUP_SOCKETS
 from trainingkit.cluster.tunnel.local import active_agent
-from trainingkit.core.plainsum import plain_sum
 from trainingkit.device import Clock, device_clock
 from trainingkit.exchange.timing import StageClock, Transfer, WireMeter
 from trainingkit.sync.auto.forecast import Link
@@ -100,7 +99,7 @@ def combine_measurements(ranks: Sequence[Measurement]) -> Measurement:
         code_s=max(rank.code_s for rank in ranks),
         rate=max(rank.rate for rank in ranks),
         latency_s=min(known("latency_s"), default=UNKNOWN),
-        tokens=plain_sum(known("tokens")),
+        tokens=math.fsum(known("tokens")),
         committed=min(rank.committed for rank in ranks),
         error=max(rank.error for rank in ranks),
         blocked_s=min(rank.blocked_s for rank in ranks),
@@ -108,7 +107,7 @@ def combine_measurements(ranks: Sequence[Measurement]) -> Measurement:
 
 
 def _mean(values: Sequence[float]) -> float:
-    return plain_sum(values) / len(values) if values else UNKNOWN
+    return math.fsum(values) / len(values) if values else UNKNOWN
 
 
 def fit_link(transfers: Sequence[Transfer], known: Link | None = None) -> Link | None:

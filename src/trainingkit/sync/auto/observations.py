@@ -5,11 +5,11 @@ All ranks feed these classes the same measurements, and so reach the same result
 
 from __future__ import annotations
 
+import math
 import statistics
 from collections import deque
 from collections.abc import Sequence
 
-from trainingkit.core.plainsum import plain_sum
 from trainingkit.sync.auto.forecast import ASSUMED_OVERLAP, ComputeWindow, Link
 from trainingkit.sync.auto.measurement import UNKNOWN, Measurement, combine_measurements
 
@@ -53,7 +53,7 @@ class StepHistory:
     def window(self) -> ComputeWindow:
         """Return the compute time of a typical step: the median seconds per token times the mean tokens per step."""
         steps = [combine_measurements(ranks) for ranks in self._rows]
-        tokens = plain_sum(step.tokens for step in steps) / len(steps)
+        tokens = math.fsum(step.tokens for step in steps) / len(steps)
         compute_s = tokens * statistics.median_low(step.window_s / step.tokens for step in steps)
         shares = [min(1.0, step.hide_s / step.window_s) for step in steps if step.hide_s != UNKNOWN]
         return ComputeWindow(compute_s, compute_s * statistics.median_low(shares or [ASSUMED_OVERLAP]), 1.0)
@@ -70,7 +70,7 @@ class StepHistory:
             busy = [step for step in steps if step.window_s > 0 and step.tokens > 0]
             if busy:
                 speeds[host] += statistics.median_high(step.tokens / step.window_s for step in busy)
-                tokens += plain_sum(step.tokens for step in busy) / len(self._rows)
+                tokens += math.fsum(step.tokens for step in busy) / len(self._rows)
         return [tokens / speed for speed in speeds.values() if speed]
 
 

@@ -28,7 +28,6 @@ from torch.utils.hooks import RemovableHandle
 from trainingkit.cluster.deadline import Deadline
 from trainingkit.cluster.groups import new_group
 from trainingkit.core.logging import Detail
-from trainingkit.core.plainsum import plain_sum
 from trainingkit.exchange.messages import MeanScale
 from trainingkit.sync.control import ControlSum
 from trainingkit.sync.every import EverySpec, Stream
@@ -73,7 +72,7 @@ def outer_rate(shares: Sequence[float], limit: float = math.inf) -> float:
     """
     if len(shares) <= MAX_CORRECTED_REPLICAS:
         return 1.0
-    progress = plain_sum(share * min(1.0, MAX_FACTOR * math.sqrt(share)) for share in shares)
+    progress = math.fsum(share * min(1.0, MAX_FACTOR * math.sqrt(share)) for share in shares)
     return max(1.0, min(limit, 1.0 / progress))
 
 

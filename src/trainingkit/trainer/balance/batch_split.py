@@ -27,8 +27,6 @@ from typing import NamedTuple
 
 import numpy as np
 
-from trainingkit.core.plainsum import plain_sum
-
 SCALING_PHASES = ("input", "forward", "backward")
 """The phases of a step whose duration scales with the batch size."""
 MIN_STEPS = 4
@@ -152,7 +150,7 @@ def without_tiny_shares(
         if not 0 < counts[rank] < fewest:
             continue
         room = [limits[each] if counts[each] and each != rank else 0 for each in ranks]
-        free = plain_sum([max(0, limit - count) for limit, count in zip(room, counts, strict=True)])
+        free = math.fsum([max(0, limit - count) for limit, count in zip(room, counts, strict=True)])
         if rank not in required and free >= counts[rank]:
             _assign_greedily(counts[rank], counts, speeds, room)
             counts[rank] = 0
@@ -170,8 +168,8 @@ def without_tiny_shares(
 
 def ideal_step_seconds(samples: int, speeds: Sequence[Speed]) -> float:
     """Return the step time that a perfect split with fractional batch sizes would achieve."""
-    busy = plain_sum([speed.fixed_s / speed.sample_s for speed in speeds])
-    return (samples + busy) / plain_sum([1.0 / speed.sample_s for speed in speeds])
+    busy = math.fsum([speed.fixed_s / speed.sample_s for speed in speeds])
+    return (samples + busy) / math.fsum([1.0 / speed.sample_s for speed in speeds])
 
 
 def ideal_shares(samples: int, speeds: Sequence[Speed]) -> list[float]:

@@ -10,8 +10,6 @@ import math
 from collections.abc import Sequence
 from typing import Any
 
-from trainingkit.core.plainsum import plain_sum
-
 WINDOW, MIN_STEPS = 128, 32
 SIGMAS = 6.0
 MIN_RATIO = 1.1
@@ -65,8 +63,8 @@ def sigmas_above(history: Sequence[float], value: float) -> float:
     """
     if len(history) < MIN_STEPS:
         return 0.0
-    mean = plain_sum(history) / len(history)
+    mean = math.fsum(history) / len(history)
     if value <= MIN_RATIO * mean or math.isnan(value):
         return 0.0
-    deviation = math.sqrt(plain_sum((each - mean) * (each - mean) for each in history) / len(history))
+    deviation = math.sqrt(math.fsum((each - mean) * (each - mean) for each in history) / len(history))
     return (value - mean) / deviation if deviation > 0.0 else math.inf
