@@ -125,14 +125,14 @@ def lower_graph(backend: str | Callable[..., Any], graph: Any, inputs: Any) -> C
 def _save_rng_states_before_meshes() -> None:
     """Correct where a graph that recomputes attention or dropout returns the generator states for its backward.
 
-    Saved tensors must precede all other saved values. PyTorch 2.13 inserts the states before the saved sizes, but after
+    Saved tensors must precede all other saved values. PyTorch inserts the states before the saved sizes, but after
     the `DeviceMesh` of a tensor-parallel layer, and then fails in the first pass.
     """
     from torch._functorch import partitioners
 
     names: Any = vars(partitioners)
     original = names["functionalize_rng_ops"]
-    is_opaque = names.get("is_opaque_node", lambda _node: False)
+    is_opaque = names["is_opaque_node"]
 
     def functionalize(joint: Any, forward: Any, backward: Any, trailing: int, *args: Any, **kwargs: Any) -> Any:
         outputs = forward.graph.find_nodes(op="output")[0].args[0]

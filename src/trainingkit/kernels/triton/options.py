@@ -12,7 +12,6 @@ from typing import Any
 
 import torch
 import triton
-import triton.language as tl
 from triton.runtime import driver
 
 from trainingkit.compat.triton import CompilingDriver
@@ -25,8 +24,8 @@ MAX_TILE = MAX_THREADS * VALUES_PER_THREAD
 
 jit: Callable[[Callable[..., Any]], Any] = triton.jit
 """Decorator of the functions that run on the device."""
-constexpr_function: Any = getattr(triton, "constexpr_function", None) or vars(tl)["constexpr_function"]
-"""Decorator of the functions that run at compile time. Triton 3.4 has it only in `triton.language`."""
+constexpr_function: Any = triton.constexpr_function
+"""Decorator of the functions that run at compile time."""
 
 
 def jit_for_any(*names: str) -> Callable[[Callable[..., Any]], Any]:
