@@ -5,7 +5,7 @@
 #
 # PyTorch's wheel brings CUDA and NCCL, so the host needs only NVIDIA's driver and Container Toolkit. For another
 # CUDA version, add --build-arg PIP_EXTRA_INDEX_URL=URL with PyTorch's index for it.
-FROM python:3.11-slim-bookworm
+FROM python:3.15-slim-bookworm
 
 # Triton and torch.compile need a compiler at run time.
 RUN apt-get update \

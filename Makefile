@@ -83,26 +83,28 @@ clean: ## remove .venv, build output and caches, but not your runs
 	rm -rf $(VENV) dist build site .pytest_cache .ruff_cache .hypothesis .import_linter_cache
 	find . -name __pycache__ -type d -not -path './runs/*' -prune -exec rm -rf {} +
 
+IS_RECENT := import sys; sys.exit(sys.version_info < (3, 15))
 $(BIN)/python:
-	@$(PYTHON) -c 'import sys; sys.exit(sys.version_info < (3, 15))' || \
+	@$(PYTHON) -c '$(IS_RECENT)' || \
 	  { echo "Python 3.15 or newer is needed, found: $$($(PYTHON) --version). Choose one: make PYTHON=python3.15"; exit 1; }
 	@echo "== virtual environment in $(VENV)"
 	@$(PYTHON) -m venv $(VENV)
 
 $(VENV)/.runtime: pyproject.toml constraints.txt | $(BIN)/python
-	$(call install,numba,TrainingKit)
+	$(call install,.,TrainingKit)
 	@touch $@
 
 $(VENV)/.dev: pyproject.toml lab/pyproject.toml constraints.txt | $(BIN)/python
-	$(call install,dev,TrainingKit and the tools for tests)
+	$(call install,.[dev],TrainingKit and the tools for tests)
 	@$(PIP) --quiet --editable ./lab
 	@touch $(VENV)/.runtime $@
 
 # pip skips bytecode compilation, because only a quarter of the modules are ever imported. Most of those are
 # PyTorch's, which is compiled in the background while the other packages install.
 define install
-	@echo "== installing PyTorch (some hundred MB on the first time)"
+	@$(BIN)/python -c '$(IS_RECENT)' || { echo "$(VENV) has $$($(BIN)/python --version), which is too old. Run: make clean"; exit 1; }
+	@echo "== installing PyTorch (about 3 GB the first time)"
 	@$(PIP) torch
 	@echo "== installing $(2)"
-	@$(BIN)/python -m compileall -q $(VENV)/lib/python3*/site-packages/torch >/dev/null 2>&1 & $(PIP) --quiet --editable '.[$(1)]' && wait
+	@$(BIN)/python -m compileall -q $(VENV)/lib/python3*/site-packages/torch >/dev/null 2>&1 & $(PIP) --quiet --editable '$(1)' && wait
 endef

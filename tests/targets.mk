@@ -63,24 +63,20 @@ test-cover: $(VENV)/.dev
 test-gpu: $(VENV)/.dev
 	@$(PYTEST) -m "gpu and not slow" --require-gpu $(ARGS)
 
-# torchao stays out of .venv, because transformers would import it in every process, which takes seconds.
-TORCHAO := build/torchao
-test-float8: $(VENV)/.dev
-	@$(PIP) --quiet --no-deps --upgrade --target $(TORCHAO) torchao==0.18.0
+# torchao and torchvision stay out of .venv, because transformers would import them in every process, which takes seconds.
+TORCHAO := build/torchao-0.18.0
+TORCHVISION := build/torchvision-0.29.2
+$(TORCHAO) $(TORCHVISION): | $(VENV)/.dev
+	@$(PIP) --quiet --no-deps --target $@ $(subst -,==,$(@F)) || { rm -rf $@; exit 1; }
+
+test-float8: $(VENV)/.dev $(TORCHAO)
 	@PYTHONPATH=$(abspath $(TORCHAO)) $(BIN)/python -m pytest tests/precision/test_formats.py tests/parallel/test_tensor_fp8.py \
 	  -k torchao $(REPORT) $(ARGS)
 	@PYTHONPATH=$(abspath $(TORCHAO)) $(BIN)/python -m pytest tests/gpu/test_large_model_defaults.py -m gpu \
 	  $(REPORT) --junitxml=$(DURATIONS)/$@-gpu.xml $(ARGS)
 
-# PyPI's torchvision needs a CUDA build of PyTorch. conda-forge's loads beside the CPU build, given its newer libstdc++.
-TORCHVISION := build/torchvision-0.28.0
-$(TORCHVISION):
-	@micromamba create --yes --quiet --no-deps --prefix $(abspath $@) --channel conda-forge \
-	  'torchvision=0.28.0=cpu_py311*' libstdcxx > /dev/null || { rm -rf $@; exit 1; }
-
 test-torchvision bench-images: $(TORCHVISION)
-test-torchvision bench-images: export PYTHONPATH = $(abspath $(TORCHVISION))/lib/python3.11/site-packages
-test-torchvision bench-images: export LD_LIBRARY_PATH = $(abspath $(TORCHVISION))/lib
+test-torchvision bench-images: export PYTHONPATH = $(abspath $(TORCHVISION))
 test-torchvision: $(VENV)/.dev
 	@$(BIN)/python -c 'import torchvision'  # The tests would otherwise skip.
 	@$(BIN)/python -m pytest tests/data/sources/test_image_augmentation.py tests/cli/test_photo_recipe.py \
@@ -109,7 +105,7 @@ test-large: $(VENV)/.runtime
 
 # Run nine fine-tuning tools on two hosts against torchrun; needs root and an idle machine.
 test-tools: $(VENV)/.dev
-	@$(call unless_passed,$(BIN)/python tests/tools/check_tools.py $(ARGS))
+	@$(call unless_passed,PYTHONPATH=tests $(BIN)/python tests/tools/check_tools.py $(ARGS))
 
 durations: $(VENV)/.dev ## update tests/durations.txt from the latest run of each test target
 	@$(BIN)/python tests/durations.py $(DURATIONS) $(ARGS)
@@ -131,7 +127,7 @@ test-oldest: $(VENV)/.dev
 	@$(BIN)/python tests/versions.py oldest-stack $(VERSIONS_DIR)/oldest-stack $(PIP_ARGS)
 	@$(abspath $(VERSIONS_DIR))/oldest-stack/bin/python -m pytest $(OLDEST_TESTS) $(REPORT) $(ALLOW_DEPRECATIONS) $(ARGS)
 
-# Run the main commands on the oldest and the newest of all dependencies; installs about 12 GB.
+# Run the main commands on the oldest and the newest of all dependencies; downloads about 4 GB.
 test-versions:
 	@code=0; for versions in $(VERSIONS); do \
 	  folder="$(abspath $(VERSIONS_DIR))/$$versions"; echo "== installing the $$versions versions in $$folder"; \

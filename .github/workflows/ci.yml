@@ -36,22 +36,19 @@ jobs:
         # Weekly and manual runs take every case.
         targets: ${{ fromJSON((github.event_name == 'schedule' || github.event_name == 'workflow_dispatch') && '["test-all"]' || '["test", "test-ci"]') }}
     container:
-      image: python:3.11-bookworm
+      image: python:3.15-bookworm
       # The tests create network namespaces and mounts, and kill processes whose children must then be reaped.
       options: --privileged --init --shm-size 4g
     env:
-      PIP_EXTRA_INDEX_URL: ${{ vars.TORCH_CPU_INDEX }}
       PIP_NO_CACHE_DIR: "1"
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - name: Install the CPU build of PyTorch, which the simulated GPU needs
-        if: env.PIP_EXTRA_INDEX_URL == ''
-        run: |
-          python -m venv .venv
-          pip install uv
-          uv pip install --no-cache --python .venv --torch-backend cpu --constraint constraints.txt torch
+      # Only pyright needs Node.js.
+      - uses: actions/setup-node@v6
+        with:
+          node-version: 26
       - uses: mamba-org/setup-micromamba@v2
         with:
           micromamba-binary-path: /usr/local/bin/micromamba

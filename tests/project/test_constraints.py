@@ -1,4 +1,4 @@
-"""The pinned versions install on the oldest supported Python. Debian 12, for example, has 3.11.2."""
+"""The pinned versions install on the oldest supported Python, including its first patch release."""
 
 from __future__ import annotations
 
