@@ -7,6 +7,7 @@ import sys
 
 import pytest
 
+from support.linked_packages import link_pytorch
 from support.wheel_commands import DEADLINE_S
 
 
@@ -21,6 +22,7 @@ def wheel_bin(tmp_path_factory, pytestconfig):
 
     run(sys.executable, "-m", "build", "--wheel", "--no-isolation", "--outdir", folder, root)
     run(sys.executable, "-m", "venv", "venv")
+    link_pytorch(folder / "venv")  # pip still checks its version against the wheel's requirement and the pins.
     run("venv/bin/pip", "install", "-qq", "--no-compile", "-c", root / "constraints.txt", *folder.glob("*.whl"))
     yield folder / "venv/bin"
     shutil.rmtree(folder / "venv")

@@ -57,7 +57,9 @@ def installed(request):
     if os.geteuid() != 0:
         pytest.skip("running the hosts as another user needs root")
     folder = request.getfixturevalue("wheel_bin")
-    subprocess.run(["chown", "-hR", USER, folder.parent], check=True)
+    # PyTorch's files are hard links into the environment that runs the tests, so they keep their owner.
+    unshared = ["(", "-type", "d", "-o", "-links", "1", ")"]
+    subprocess.run(["find", folder.parent, *unshared, "-exec", "chown", "-h", USER, "{}", "+"], check=True)
     return folder
 
 
