@@ -21,7 +21,7 @@ from pathlib import Path
 ROOT = Path(__file__).resolve().parents[1]
 TEST_TOOLS = ["pytest", "pytest-timeout", "pytest-xdist", "hypothesis"]
 STACK = ("peft", "huggingface-hub", "safetensors")
-CONTEMPORARIES = ["transformers==4.57.1", "tokenizers==0.22.1", "trl==0.23.0", "accelerate==1.10.0", "datasets==4.1.1"]
+CONTEMPORARIES = ["transformers==4.57.1", "tokenizers==0.22.1", "trl==0.23.0", "accelerate==1.10.0", "datasets==4.4.0"]
 """What users had with the floors of `STACK`. transformers 4.57.0 was withdrawn."""
 RECIPE_FLOORS = {"transformers": "4.57", "huggingface-hub": "0.34", "peft": "0.17"}
 """What recipes need. pyproject.toml leaves these open, so that a tool can keep older versions."""
@@ -72,8 +72,7 @@ def main() -> int:
         return install_oldest_stack(args.folder, args.pip_args)
     requirements = user_requirements()
     floors_by_name = {pin.partition("==")[0]: pin for pin in [*map(pin_to_floor, requirements), *CONTEMPORARIES]}
-    del floors_by_name["torchao"]  # It needs a newer PyTorch than the oldest.
-    pins = [*floors_by_name.values(), "pyarrow==21.0.0"]  # The newest one needs NumPy 2, but does not declare it.
+    pins = list(floors_by_name.values())
     if not (args.folder / "bin/pip").exists():
         venv.create(args.folder, with_pip=True, symlinks=True)
     pip = [str(args.folder / "bin/python"), "-m", "pip", "--disable-pip-version-check", "--no-input"]
