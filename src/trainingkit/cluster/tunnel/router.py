@@ -122,7 +122,10 @@ def _discover() -> Any:
     try:
         router = importlib.import_module("miniupnpc").UPnP()
     except ImportError:
-        raise RouterError("No router offers a port by NAT-PMP, and UPnP needs `pip install miniupnpc`.") from None
+        raise RouterError(
+            "No router offers a port by NAT-PMP, and UPnP needs the extra `upnp`. "
+            "Install a C compiler, and run `pip install miniupnpc`."
+        ) from None
     for wait_ms in DISCOVERY_WAITS_MS:
         router.discoverdelay = wait_ms
         with contextlib.suppress(Exception):  # It can raise although it has found a router.
