@@ -188,10 +188,7 @@ def _stored_layout(parameter: DTensor) -> DTensor:
 
 def gather_full(shard: Tensor, parameter: DTensor) -> Tensor:
     """Return the full tensor, given this rank's shard in the layout of `parameter`."""
-    dim = _evenly_packed_dim(parameter)
-    layout = parameter if dim is None else _stored_layout(parameter)
-    full = dtensor_like(shard.to(parameter.device), layout).full_tensor()
-    return full if dim is None else _swap_slices(full, dim, parameter.device_mesh.shape[-1], _projections(parameter))
+    return dtensor_like(shard.to(parameter.device), parameter).full_tensor()
 
 
 def _projections(parameter: DTensor) -> int:
@@ -205,27 +202,8 @@ def _regroup(shard: Tensor, source: DTensor, target: DTensor) -> Tensor:
     if source is target:
         return shard
     mesh, full = source.device_mesh, gather_full(shard, source)
-    if (dim := _evenly_packed_dim(target)) is not None:
-        full, target = _swap_slices(full, dim, _projections(target), mesh.shape[-1]), _stored_layout(target)
     replicated = DTensor.from_local(full, mesh, [Replicate()] * mesh.ndim)
     return local_shard(replicated.redistribute(mesh, target.placements)).clone().to(shard.device)
-
-
-def _evenly_packed_dim(parameter: DTensor) -> int | None:
-    """Return the packed dimension if it consists of equal slices, and no other mesh axis shards it.
-
-    PyTorch 2.11 cannot redistribute a packed placement. Such slices can be sent as plain shards and then reordered.
-    """
-    if _projections(parameter) == 1:
-        return None
-    *others, dim = (each.dim for each in _stored_layout(parameter).placements if isinstance(each, Shard))
-    slices = _projections(parameter) * parameter.device_mesh.shape[-1]
-    return None if dim in others or parameter.shape[dim] % slices else dim
-
-
-def _swap_slices(tensor: Tensor, dim: int, outer: int, inner: int) -> Tensor:
-    """Reorder `outer` groups of `inner` slices along `dim` into `inner` groups of `outer` slices."""
-    return tensor.unflatten(dim, (outer, inner, -1)).transpose(dim, dim + 1).flatten(dim, dim + 2)
 
 
 @dataclass(frozen=True)
