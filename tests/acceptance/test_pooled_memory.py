@@ -13,7 +13,6 @@ import sys
 from pathlib import Path
 
 import pytest
-import torch
 
 from ranks import until
 from simulated_cuda.build import build_library
@@ -35,7 +34,6 @@ SETTINGS = settings(
     *("run.threads=1", "run.log_every=1", "eval.samples=2", "eval.answers=0", "snapshot.keep_best=false"),
 )
 TRAIN = ["train", "finetune", "--model", MODEL, "--data", "chats.jsonl", *SETTINGS]
-SIMULATED = pytest.mark.skipif(torch.backends.cuda.is_built(), reason="the simulated GPU needs PyTorch's CPU build")
 
 
 @pytest.fixture(scope="module")
@@ -57,7 +55,7 @@ def large_host(wheel_bin, environment, tmp_path_factory):
     return folder
 
 
-@pytest.mark.parametrize("device", ["cpu", pytest.param("cuda", marks=SIMULATED)])
+@pytest.mark.parametrize("device", ["cpu", "cuda"])
 def test_full_finetune_survives_a_kill_and_exports(wheel_bin, environment, large_host, tmp_path, monkeypatch, device):
     require_program("nft")
     (hazards := tmp_path / "hazards").touch()

@@ -11,7 +11,6 @@ import subprocess
 from pathlib import Path
 
 import pytest
-import torch
 from safetensors.torch import load_file
 
 from ranks import until
@@ -21,12 +20,7 @@ from trainingkit.core.hub import METADATA_FILES, WEIGHT_FILES, resolve
 from trainingkit.models.export_files import load_tokenizer
 from trainingkit_lab.bench.suite.finetune.workload import prepare_case, write_default_chats
 
-pytestmark = [
-    pytest.mark.slow,
-    pytest.mark.hub,
-    pytest.mark.timeout(1500),
-    pytest.mark.skipif(torch.backends.cuda.is_built(), reason="the simulated GPU needs the CPU build of PyTorch"),
-]
+pytestmark = [pytest.mark.slow, pytest.mark.hub, pytest.mark.timeout(1500)]
 
 TESTS = Path(__file__).parents[1]
 MODEL = "HuggingFaceTB/SmolLM2-135M-Instruct"

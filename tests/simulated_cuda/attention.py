@@ -1,6 +1,6 @@
 """Give device tensors the CPU's fused attention kernel, so that results equal the CPU's and attention is one operator.
 
-ATen would otherwise choose its unfused form, because a CPU build has no fused kernel for CUDA. The variable-length
+ATen would otherwise choose its unfused form, because CUDA's fused kernels are not loaded. The variable-length
 flash kernel is simulated with a dense mask on the host, and has the real one's requirements and memory use.
 """
 
@@ -40,9 +40,7 @@ def _attention(
         attn_mask = torch.full_like(attn_mask, -math.inf, dtype=query.dtype).masked_fill(attn_mask, 0.0)
     dense = all(x.dim() == 4 and x.stride(-1) == 1 and x.size(-1) == query.size(-1) for x in (query, key, value))
     plain_mask = attn_mask is None or (attn_mask.dim() in (2, 4) and not attn_mask.requires_grad)
-    # Before PyTorch 2.14, flash attention is the only fused kernel that accepts grouped key-value heads.
-    has_kernel = not enable_gqa or torch.__version__ >= "2.14" or (_has_flash(query) and attn_mask is None)
-    if has_kernel and dense and plain_mask and not dropout_p and torch.backends.cuda.flash_sdp_enabled():
+    if dense and plain_mask and not dropout_p and torch.backends.cuda.flash_sdp_enabled():
         return aten._scaled_dot_product_flash_attention_for_cpu(
             query, key, value, 0.0, is_causal, attn_mask=attn_mask, scale=scale
         )[0]
@@ -72,7 +70,7 @@ def _varlen_forward(query, key, value, query_offsets, key_offsets, max_q, max_k,
     """Implement `_flash_attention_forward` for packed sequences. All results but the first are placeholders."""
     has_window = causal or options.get("window_size_left") not in (None, -1) or options.get("window_size_right") == 0
     if not has_window and max_q > 128 and torch.cuda.get_device_capability()[0] in (9, 10):
-        raise RuntimeError("PyTorch 2.14 would run this call with cuDNN, even if that is disabled.")
+        raise RuntimeError("PyTorch would run this call with cuDNN, even if that is disabled.")
     assert options.get("window_size_left") in (None, -1) or options["window_size_left"] >= max(max_q, max_k)
     with torch.autocast("cpu", enabled=False):
         scale = options.get("scale") or query.shape[-1] ** -0.5

@@ -1,4 +1,4 @@
-"""Replace the functions of `torch.cuda` whose native parts a CPU build lacks."""
+"""Replace the functions of `torch.cuda` whose native parts are in PyTorch's CUDA libraries."""
 
 from __future__ import annotations
 
