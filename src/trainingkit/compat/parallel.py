@@ -165,10 +165,6 @@ def reconnect_fsdp(model: nn.Module) -> None:
         for info in (group.mesh_info, group.post_forward_mesh_info):
             if info is not None:
                 info.shard_process_group = info.mesh.get_group(info.shard_mesh_dim)
-        for entry in group.fsdp_params:
-            entry.unsharded_accumulated_grad = None
-            if hasattr(entry, "_unsharded_param"):
-                entry._unsharded_param.grad = None
     modules: list[Any] = [module for module in model.modules() if isinstance(module, FSDPModule)]
     for module in modules:
         if module._get_fsdp_state()._is_root:
