@@ -21,14 +21,14 @@ pytest_plugins = ["determinism", "kernel_cache", "passed_cases", "processor_time
 os.environ.setdefault("OMP_WAIT_POLICY", "passive")  # read when torch is loaded: threads that wait do not spin
 os.environ["TRAININGKIT_VERBOSE"] = "1"  # Most tests read details. Those of the default screens remove the variable.
 os.environ["SE_OFFLINE"] = "true"  # Selenium would otherwise download a missing browser or driver.
+# A timeout of over 24 days, as a machine may set for a slow mirror, overflows in the HTTP client of huggingface_hub.
+os.environ["HF_HUB_ETAG_TIMEOUT"] = str(min(int(os.environ.get("HF_HUB_ETAG_TIMEOUT") or 10), 86400))
 
 
 def pytest_configure(config: pytest.Config) -> None:
     """Keep tests off the Hub unless `-m hub` selects those that need it, and restore SIGINT."""
     if config.option.markexpr != "hub":
         os.environ["HF_HUB_OFFLINE"] = "1"
-        # A timeout of weeks, as set for a slow mirror, overflows the HTTP client when it connects to the mock Hub.
-        os.environ.pop("HF_HUB_ETAG_TIMEOUT", None)
         for name in [name for name in os.environ if name.lower().endswith("_proxy")]:
             del os.environ[name]  # A joining host would dial the developer's proxy.
     hide_credentials()
