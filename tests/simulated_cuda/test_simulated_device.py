@@ -6,6 +6,7 @@ import copy
 import gc
 import inspect
 import threading
+from pathlib import Path
 
 import pytest
 import torch
@@ -30,6 +31,18 @@ def test_mixed_devices_are_rejected() -> None:
     with pytest.raises(RuntimeError, match="generator"):
         tensor.normal_(generator=torch.Generator())
     assert (tensor + torch.tensor(1.0)).tolist() == [2.0, 2.0]
+
+
+def test_the_real_cuda_libraries_stay_unloaded_and_their_functions_raise() -> None:
+    mapped = Path("/proc/self/maps").read_text()
+    assert "torch/lib/libtorch_cpu.so" in mapped
+    assert "torch/lib/libtorch_cuda.so" not in mapped
+    assert "torch/lib/libc10_cuda.so" not in mapped
+    if torch.backends.cuda.is_built():
+        with pytest.raises(RuntimeError, match="does not implement at::cuda::graph_pool_handle"):
+            torch.cuda.graph_pool_handle()
+        with pytest.raises(RuntimeError, match="does not implement this method of the caching allocator"):
+            torch.cuda.memory_stats()
 
 
 def test_a_deep_copy_has_its_own_device_memory() -> None:
