@@ -97,7 +97,8 @@ class SmallStates(Optimizer):
 
     def load_state_dict(self, state_dict: dict[str, Any]) -> None:
         """Restore the state without torch's cast of uint8 states to the parameter dtype."""
-        super().load_state_dict(state_dict)
+        with torch.optim.preserve_state_dtype_on_load(False):  # Floating-point states follow their parameter.
+            super().load_state_dict(state_dict)
         ordered = [parameter for group in self.param_groups for parameter in group["params"]]
         numbers = [number for group in state_dict["param_groups"] for number in group["params"]]
         for parameter, number in zip(ordered, numbers, strict=True):
