@@ -347,8 +347,8 @@ class DeviceBackend final : public Backend {
   Tensors toHost(const Operation& operation, const Tensors& tensors, bool write, bool async) const {
     Tensors aliases;
     for (const Tensor& tensor : tensors) {
-      TORCH_CHECK(tensor.is_cuda() && (name_ == "gloo" || tensor.is_non_overlapping_and_dense()), operation.name,
-                  ": Tensors must be CUDA and dense");
+      bool hasValidLayout = name_ == "gloo" || tensor.is_contiguous(tensor.suggest_memory_format());
+      TORCH_CHECK(tensor.is_cuda() && hasValidLayout, operation.name, ": Tensors must be CUDA and contiguous");
       recordAccess(operation, tensor, write);
       if (async) protectBlock(tensor.storage().data(), operation.stream);
       aliases.push_back(hostAlias(tensor));
