@@ -12,6 +12,7 @@ import numpy as np
 import pytest
 import torch
 from peft import LoraConfig, inject_adapter_in_model
+from torch.nn.attention import varlen
 
 from simulated_cuda.faults import broken_peer_to_peer, wsl_driver
 from support.families import tiny_checkpoint, tiny_model
@@ -90,12 +91,19 @@ def test_grouped_query_attention_avoids_the_sdpa_math_kernel(tmp_path, base, mon
     assert kernels and all("Flash" in name for name in kernels)
 
 
-def test_long_bidirectional_attention_avoids_the_cudnn_backend(monkeypatch):
+@pytest.mark.parametrize("causal", [False, True])
+def test_packed_attention_avoids_the_cudnn_backend(monkeypatch, causal):
     monkeypatch.setenv("SIMULATED_CUDA_CAPABILITY", "9.0")
+    for name in ("_should_use_cudnn", "_cudnn_version_and_major_capability"):  # They cache the capability.
+        monkeypatch.setattr(varlen, name, getattr(varlen, name).__wrapped__)
+    monkeypatch.setattr(torch._C, "_get_cudnn_sdp_enabled", lambda: True)  # An earlier run may have disabled it.
     layout, x = PackedLayout(np.array([150, 10]), 150, GPU), torch.randn(160, 1, 8, device=GPU).half()
-    output = attention._varlen(attention.Segments(layout, layout), x, x, x, causal=False, scale=None)
+    output = attention._varlen(attention.Segments(layout, layout), x, x, x, causal=causal, scale=None)
     first = x[:150, 0].float()
-    torch.testing.assert_close(output[:150, 0], ((first @ first.T / 8**0.5).softmax(1) @ first).half())
+    scores = first @ first.T / 8**0.5
+    if causal:
+        scores += torch.full_like(scores, -torch.inf).triu(1)
+    torch.testing.assert_close(output[:150, 0], (scores.softmax(1) @ first).half())
 
 
 def test_an_fp16_base_takes_as_little_memory_as_a_bf16_base(tmp_path):

@@ -13,6 +13,7 @@ from torch import Tensor
 
 from simulated_cuda.library import as_device_kernel
 
+CUDNN_VERSION = 92801
 aten = torch.ops.aten
 _library = torch.library.Library("aten", "IMPL")
 
@@ -22,6 +23,8 @@ def register_attention() -> None:
     _library.impl("scaled_dot_product_attention", _attention, "AutogradCUDA")
     _library.impl("_flash_attention_forward", as_device_kernel(_varlen_forward, "flash_forward"), "CUDA")
     _library.impl("_flash_attention_backward", as_device_kernel(_varlen_backward, "flash_backward"), "CUDA")
+    # PyTorch then chooses cuDNN where it would on a real GPU, and fails, because that has no simulated kernel.
+    torch.backends.cudnn.version = lambda: CUDNN_VERSION
 
 
 def _attention(
@@ -68,9 +71,7 @@ def _varlen_weights(query: Tensor, key: Tensor, offsets: tuple[Tensor, Tensor], 
 
 def _varlen_forward(query, key, value, query_offsets, key_offsets, max_q, max_k, _dropout, causal, *_, **options):
     """Implement `_flash_attention_forward` for packed sequences. All results but the first are placeholders."""
-    has_window = causal or options.get("window_size_left") not in (None, -1) or options.get("window_size_right") == 0
-    if not has_window and max_q > 128 and torch.cuda.get_device_capability()[0] in (9, 10):
-        raise RuntimeError("PyTorch would run this call with cuDNN, even if that is disabled.")
+    causal = causal or options.get("window_size_right") == 0
     assert options.get("window_size_left") in (None, -1) or options["window_size_left"] >= max(max_q, max_k)
     with torch.autocast("cpu", enabled=False):
         scale = options.get("scale") or query.shape[-1] ** -0.5
@@ -82,7 +83,8 @@ def _varlen_forward(query, key, value, query_offsets, key_offsets, max_q, max_k,
 def _varlen_backward(gradient, query, key, value, _output, _lse, *rest, **options):
     """Implement `_flash_attention_backward` for packed sequences."""
     scale = options.get("scale") or query.shape[-1] ** -0.5
-    weights = _varlen_weights(query, key, rest[:2], rest[5], scale)
+    causal = rest[5] or options.get("window_size_right") == 0
+    weights = _varlen_weights(query, key, rest[:2], causal, scale)
     grad_weights = torch.einsum("qhd,khd->hqk", gradient.float(), value.float())
     grad_scores = weights * (grad_weights - (weights * grad_weights).sum(-1, keepdim=True)) * scale
     gradients = (

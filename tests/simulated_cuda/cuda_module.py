@@ -76,6 +76,7 @@ def patch_cuda_module() -> None:
         get_rng_state=lambda device=None: torch.zeros(16, dtype=torch.uint8, device="cpu"),
         set_rng_state=lambda state, device=None: None,
     )
+    torch.backends.cudnn.is_acceptable = lambda tensor: False  # Recurrent layers ask this when they move to a GPU.
 
 
 def _device_count() -> int:

@@ -366,7 +366,7 @@ def _varlen(
     from torch.nn.attention import varlen
 
     longest_query, longest_key = groups.queries.longest.shape[0], groups.keys.longest.shape[0]
-    # Without a window, PyTorch 2.14 chooses cuDNN even if that is disabled. This window covers every sample.
+    # Without a left window, PyTorch prefers cuDNN, which plans again for each length. This one covers every sample.
     whole = max(longest_query, longest_key)
     output: Any = varlen.varlen_attn(
         query,
@@ -377,7 +377,7 @@ def _varlen(
         longest_query,
         longest_key,
         scale=scale,
-        window_size=(-1, 0) if causal else (whole, whole),
+        window_size=(whole, 0 if causal else whole),
     )
     return groups.queries.to_row(output)
 
