@@ -22,6 +22,7 @@ from trainingkit.core import hub
 from trainingkit.core.records import StepRecord
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.report.rundata import read_run
+from trainingkit.trainer.memory.measured_block import MeasuredBlock
 
 pytestmark = pytest.mark.slow
 SCRIPT = Path(__file__).parents[1] / "support/trainer_script.py"
@@ -119,3 +120,15 @@ def test_two_hosts_train_a_dpo_script_with_train_or_with_the_command_that_it_nam
         torch.testing.assert_close(result["weights"], plain["weights"], rtol=1e-3, atol=1e-4)
         for key in ("loss", "rewards/margins"):
             assert result["log"][-2][key] == pytest.approx(plain["log"][-2][key], rel=1e-3)
+
+
+def test_measuring_a_block_adds_no_router_logits():
+    sizes = {"hidden_size": 16, "intermediate_size": 16, "num_attention_heads": 2, "num_key_value_heads": 2}
+    config = transformers.MixtralConfig(vocab_size=16, num_hidden_layers=1, use_cache=False, **sizes)
+    model = transformers.MixtralForCausalLM(config)
+    tokens = torch.arange(8)[None]
+    expected = model(tokens, output_router_logits=True).router_logits
+
+    measured = MeasuredBlock(model.model.layers[0])
+    torch.testing.assert_close(model(tokens, output_router_logits=True).router_logits, expected)
+    assert measured.bytes > 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import contextvars
 import inspect
 import logging
 import sys
@@ -29,6 +30,25 @@ def undecorated_function(function: Any) -> Any:
     """Return the original of a transformers function that the `kernels` package may have wrapped in a module."""
     forward = getattr(type(function), "forward", None)
     return inspect.getclosurevars(forward).nonlocals.get("func") if inspect.isfunction(forward) else function
+
+
+def run_unrecorded[T](block: Any, run: Callable[[], T]) -> T:
+    """Run extra passes of a block during its model's forward pass, without adding to outputs such as `router_logits`.
+
+    transformers 5 collects those outputs in a context variable, and 4.57 in a wrapper of each module's `forward`.
+    """
+    wrappers = {module: module.forward for module in block.modules() if _is_output_recorder(module.forward)}
+    for module, wrapper in wrappers.items():
+        module.forward = inspect.unwrap(wrapper, stop=lambda forward: not _is_output_recorder(forward))
+    try:
+        return contextvars.Context().run(run)
+    finally:
+        for module, wrapper in wrappers.items():
+            module.forward = wrapper
+
+
+def _is_output_recorder(forward: Any) -> bool:
+    return inspect.isfunction(forward) and ".make_capture_wrapper." in forward.__code__.co_qualname
 
 
 def set_attention_implementation(config: Any, name: str, *, nested: bool = True) -> None:

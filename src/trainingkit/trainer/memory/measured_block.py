@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import contextvars
 from collections.abc import Callable, Mapping
 from typing import Any
 
@@ -10,6 +9,7 @@ import torch
 from torch import Tensor, nn
 
 from trainingkit.compat.tensors import local_tensor, never_compiled, tree_flatten, tree_leaves, tree_unflatten
+from trainingkit.compat.transformers import run_unrecorded
 from trainingkit.models.deferred import DeferredTensor
 from trainingkit.models.forward_wrappers import Forward
 from trainingkit.parallel.activation_checkpointing import CheckpointedBlock, ModuleState, checkpoint_eagerly
@@ -35,8 +35,7 @@ class MeasuredBlock(CheckpointedBlock):
     def choose_mode(self, forward: Forward, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
         """Return "full" if checkpointing is safe, which the first call finds out."""
         if self._measure_pending:
-            # transformers collects router logits in a context variable, which must not see the extra passes.
-            contextvars.Context().run(self._measure, forward, args, kwargs)
+            run_unrecorded(self._module, lambda: self._measure(forward, args, kwargs))
             self._measure_pending = False
         return "full" if self.gradients_match else "none"
 
@@ -100,7 +99,7 @@ def measure_saved_bytes(
     hooks = torch.autograd.graph.saved_tensors_hooks(count, lambda packed: packed)
     try:
         with torch.random.fork_rng(devices=devices), ModuleState(module), hooks:
-            contextvars.Context().run(forward, *args, **kwargs)
+            run_unrecorded(module, lambda: forward(*args, **kwargs))
     finally:
         held.clear()  # The graph refers to the hook, and thus to this list.
     return activations.bytes, casts.bytes
