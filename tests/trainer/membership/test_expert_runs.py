@@ -93,11 +93,15 @@ def test_the_bias_reaches_the_export_and_the_load_the_report(tmp_path: Path) -> 
     assert bias.abs().max() > 0 and torch.equal(bias, model_of(run)[f"model/{BIAS}"])
 
 
-def test_a_collapse_gets_a_warning(tmp_path: Path) -> None:
-    settings = {"run.steps": 60, "model.balance_experts": "false", "optimizer.muon_lr": 0.3}
+def test_a_collapse_gets_a_warning(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The router stays so close to zero that all its scores are equal, and every token gets the same two experts."""
+    monkeypatch.setitem(SHAPE, "initializer_range", 1e-12)
+    settings = {"run.steps": 40, "model.balance_experts": "false", "optimizer.muon_lr": 1e-12, "optimizer.lr": 1e-12}
     run = RunFolder(train(tmp_path, "deepseek_v3", 1, settings))
-    starved_steps = [event.step for event in changes(run, "experts") if event.detail["least"] < 0.1]
-    assert changes(run, "collapse")[0].step == starved_steps[0]
+    loads = changes(run, "experts")
+    assert [(event.detail["least"], event.detail["most"]) for event in loads] == [(0, 4), (0, 4)]
+    (warning,) = changes(run, "collapse")
+    assert warning.step == loads[0].step and "6 of 8" in warning.text
 
 
 class ExpertRun(SplitRun):
