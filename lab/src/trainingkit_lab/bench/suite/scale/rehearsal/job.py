@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import io
 import json
 import math
 import re
@@ -170,7 +171,10 @@ class ClusterJob:
         }
         (folder / "model").mkdir()
         (folder / "model" / "config.json").write_text(json.dumps(config), encoding="utf-8")
-        (folder / "text.txt").write_text("one two three four five\n" * (1000 + 8 * self.ranks), encoding="utf-8")
+        # A look at a file's first bytes reads a whole buffer, which must not grow with the ranks.
+        line = "one two three four five\n"
+        lines = io.DEFAULT_BUFFER_SIZE // len(line) + 8 * self.ranks
+        (folder / "text.txt").write_text(line * lines, encoding="utf-8")
 
     def command(self) -> list[str]:
         """Return the arguments of `trainingkit`. They are the same for the start and the resume."""
