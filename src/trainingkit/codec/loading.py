@@ -73,6 +73,13 @@ def load_kernels(
             warm_moments(device)
 
 
+def wait_for_kernels() -> None:
+    """Wait until the kernels that `load_kernels` has begun to load in the background are ready."""
+    for thread in threading.enumerate():
+        if thread.name == THREAD_NAME:
+            thread.join()
+
+
 def wait_for_precompiler() -> None:
     """Wait until this host has the kernels for a slow link, if `codec.precompile` is compiling them."""
     with compiler_lock(PRECOMPILER):

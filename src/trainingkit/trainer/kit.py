@@ -34,6 +34,7 @@ from trainingkit.core.failpoints import failpoint
 from trainingkit.core.logging import LOG, Detail
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.stateful import Stateful
+from trainingkit.data.contract import Source
 from trainingkit.device import is_gpu
 from trainingkit.models.experts.load import counts_load, expert_loads
 from trainingkit.parallel.parallel_model import ParallelModel
@@ -68,6 +69,7 @@ class Kit:
         model: The model, on the session's device.
         rate: A learning-rate scheduler, stepped once per committed step.
         data: A description of the data, for the HTML report and for bits per byte.
+        source: A recipe's training data, on which a split replica warms up before it joins a running job.
         given: The settings to store in the run folder, if `config` has values that suit only the present layout.
         callbacks: Observers of the run. They are called after the built-in ones.
         on_close: Called with the run folder after a normal end, on one rank per folder.
@@ -91,6 +93,7 @@ class Kit:
         *,
         rate: LrSchedule | None = None,
         data: DataInfo | None = None,
+        source: Source | None = None,
         given: KitConfig | None = None,
         callbacks: Iterable[Callback] = (),
         on_close: Callable[[RunFolder], object] | None = None,
@@ -140,13 +143,13 @@ class Kit:
         if session.membership is not None and session.is_elastic:
             self._changes = MembershipChanges(self._loop, session.membership)
         try:
-            self._start(callbacks)
+            self._start(callbacks, source)
         except BaseException:
             self._loop.release()
             self._events.end("failed")
             raise
 
-    def _start(self, callbacks: list[Callback]) -> None:
+    def _start(self, callbacks: list[Callback], source: Source | None) -> None:
         """Resume or join a running job if possible, then start everything that depends on the restored state."""
         failpoint("worker.loaded")
         loop = self._loop
@@ -154,7 +157,7 @@ class Kit:
         changes = self._changes
         start = None
         if changes is not None and self.session.joins is not None:
-            changes.join()
+            changes.join(source)
             if self.session.disks.is_leader and not self.session.run.recipe.exists():
                 with self.session.run.written():
                     save_recipe(self.session.run, state.given)

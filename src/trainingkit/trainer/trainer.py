@@ -264,6 +264,7 @@ class Trainer:
             recipe.with_mesh_batches(session.data_ranks) if has_equal_batches else recipe,
             rate=rate,
             data=corpus.info,
+            source=corpus.train,
             given=recipe,
             placed=parallel,
             stop=stop,

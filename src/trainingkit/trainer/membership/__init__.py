@@ -6,6 +6,7 @@
     leaving          lets a host hand over its work and exit between two steps
     admission        forecasts whether a joining host would help, before it downloads anything
     spares           decides which workers would not help, and `standby` lets them wait outside the run
+    warm_up          compiles a joining split replica's blocks before the members pause
     download         brings a joining worker up to date while training continues
     donor            sends the state and recent messages to that worker, from a background thread
     rounding         shrinks the last transfer to a worker that cannot replay messages

@@ -31,6 +31,7 @@ from trainingkit.cluster.membership.roster import Phase
 from trainingkit.cluster.membership.states import State
 from trainingkit.core.logging import Detail
 from trainingkit.core.units import format_seconds
+from trainingkit.data.contract import Source
 from trainingkit.data.loader import HostLoader, Loader
 from trainingkit.data.script_loaders import iter_samplers
 from trainingkit.recovery.diskspace import NotWritten
@@ -109,9 +110,9 @@ class MembershipChanges:
         """Start as one of the run's initial workers, once the state has been restored. All of them call this."""
         self._worker.begin()
 
-    def join(self) -> None:
-        """Download the state of a running job, wait to be admitted, and build this worker's `Runtime`."""
-        self._worker.join()
+    def join(self, source: Source | None) -> None:
+        """Join a running job. See `ElasticWorker.join`."""
+        self._worker.join(source)
 
     def run[T](self, operation: Callable[[], T], otherwise: Callable[[], T]) -> T:
         """Run a collective operation, such as an evaluation, recovering from lost workers. It must return JSON values.

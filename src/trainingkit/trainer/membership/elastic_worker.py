@@ -28,13 +28,14 @@ from trainingkit.cluster.membership.membership import BLOCKED, JOIN_VARIABLE, ST
 from trainingkit.cluster.membership.roster import Member, Phase, Policy, Roster
 from trainingkit.cluster.membership.states import WORKER_TRANSITIONS, HostStatus, State
 from trainingkit.cluster.network import Address
-from trainingkit.codec.loading import wait_for_precompiler
+from trainingkit.codec.loading import wait_for_kernels, wait_for_precompiler
 from trainingkit.core.background import in_background
 from trainingkit.core.errors import ClusterError, PeerLost
 from trainingkit.core.failpoints import failpoint
 from trainingkit.core.files import short_path
 from trainingkit.core.logging import LOG, Detail
 from trainingkit.core.units import format_bytes
+from trainingkit.data.contract import Source
 from trainingkit.device import is_gpu, synchronize
 from trainingkit.recovery.branches import Branch, extend_lineage, read_lineage, switch_branch, write_lineage
 from trainingkit.recovery.journal.rollback import read_history, write_history
@@ -61,6 +62,7 @@ from trainingkit.trainer.membership.regroup import (
 )
 from trainingkit.trainer.membership.replica import LoopProgress, Replica, SharedState, load_stored
 from trainingkit.trainer.membership.standby import Standby
+from trainingkit.trainer.membership.warm_up import needs_warm_up, warm_up
 from trainingkit.trainer.session.session import Session
 
 LOSS_REPORT_WAIT_S = 1.0
@@ -162,14 +164,20 @@ class ElasticWorker:
                 "membership", f"To add a worker, start it with {JOIN_VARIABLE}={Address(own.ip, own.port)}"
             )
 
-    def join(self) -> None:
-        """Download the state of a running job, wait to be admitted, and build this worker's `Runtime`."""
+    def join(self, source: Source | None) -> None:
+        """Download the state of a running job, wait to be admitted, and build this worker's `Runtime`.
+
+        Args:
+            source: A recipe's training data, on which a split replica warms up first.
+        """
         session = self._loop.session
         assert session.joins is not None
         self.enter(State.JOINING)
         self._pretrained = pretrained_digests(self._state.model)
         with self._join_errors_as_peer_lost():
             self._membership.introduce(self._elastic.wait_for_addresses())
+            if source is not None and needs_warm_up(self._state):
+                self._warm_up(source)
         empty = Replica(self._state, {}, self._pretrained, has_optimizer=False)
         replica = load_stored(empty, session.joins) if session.mesh is None else empty
         self.change_members(replica, Phase.READY, time.monotonic())
@@ -325,6 +333,17 @@ class ElasticWorker:
         if not replica.lacks_last_update:
             self.save_alone(replica)
 
+    def _warm_up(self, source: Source) -> None:
+        """Compile this split replica's blocks while the members still train. All of its ranks call this."""
+        membership = self._membership
+        try:
+            warm_up(self._state, source, running_ranks=len(membership.running_members()))
+        except RuntimeError, PeerLost:
+            membership.wait_for_interruption(LOSS_REPORT_WAIT_S)
+            membership.raise_if_replica_lost()
+            raise
+        membership.raise_if_replica_lost()  # An aborted NCCL collective raises nothing.
+
     def _download(self, replica: Replica, stack: contextlib.ExitStack) -> download.Download | None:
         """Connect to donors, and download the state while they train if the link allows. `stack` closes the result.
 
@@ -361,7 +380,9 @@ class ElasticWorker:
         hello = self.standby.check_gain(incoming, hello)
         if self.standby.spare is not None:
             return None
-        # The compiler has worked during the probes. After the admission, the members would have to wait for it too.
+        # The kernels have been loading during the probes. After the admission, the members would wait for them too.
+        if hello["step"] > 0:
+            wait_for_kernels()
         if is_auto and hello["step"] > 0:
             wait_for_precompiler()
             hello = incoming.hello()
