@@ -53,7 +53,9 @@ def change_owner(root: Path, account: pwd.struct_passwd) -> None:
 def switch_user(uid: int, gid: int, visible: Iterable[str]) -> None:
     """Make the `visible` folders reachable, and drop all privileges. This process needs its own mount namespace."""
     cwd = Path.cwd()
-    handles = {path: os.open(path, os.O_PATH) for path in sorted({Path(name).resolve() for name in visible})}
+    # A folder may be named by a link in a closed folder, as pyenv's installations are.
+    paths = {path for name in visible for path in (Path(name), Path(name).resolve())}
+    handles = {path: os.open(path, os.O_PATH) for path in sorted(paths)}
     umask = os.umask(0o022)
     for path, handle in handles.items():
         closed = [parent for parent in path.parents if parent.exists() and not _may_enter(parent, uid)]
