@@ -17,6 +17,8 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import LOG
 from trainingkit.core.urls import check_url, is_url
 
+SEEK_BUFFER_BYTES = 8192
+"""The buffer for a file of which only small parts are read. Python's own would read 128 KiB after each seek."""
 CRC_BLOCK_BYTES = 1 << 20
 
 

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import IO, Any, BinaryIO
 
-from trainingkit.core.files import end_last_line
+from trainingkit.core.files import SEEK_BUFFER_BYTES, end_last_line
 
 PHASES = ("input", "forward", "backward", "encode", "wire", "decode", "stall", "update", "other")
 """The phases of a step, in order. They do not overlap, and add up to `step_s`.
@@ -247,7 +247,7 @@ def read_outline(path: Path) -> list[Record]:
     if not path.is_file():
         return []
     outline: list[Record] = []
-    with open(path, "rb") as file:
+    with open(path, "rb", buffering=SEEK_BUFFER_BYTES) as file:
         end = file.seek(0, os.SEEK_END)
         while last_records := _read_end(file, end):
             attempt = last_records[-1].attempt

@@ -10,6 +10,7 @@ from typing import IO, Protocol
 import numpy as np
 
 from trainingkit.core.errors import DataError
+from trainingkit.core.files import SEEK_BUFFER_BYTES
 from trainingkit.data.contract import Sample
 from trainingkit.data.files import DataFile
 from trainingkit.data.images.pixels import WHOLE, Normalizer, View, import_pillow, to_array
@@ -72,7 +73,7 @@ class ImageFile:
     def open(self) -> IO[bytes]:
         """Open the image as a file."""
         if self.start is None:
-            return open(self.file.path, "rb")
+            return open(self.file.path, "rb", buffering=SEEK_BUFFER_BYTES)
         with open(self.file.path, "rb") as archive:
             archive.seek(self.start)
             return io.BytesIO(archive.read(self.file.n_bytes))

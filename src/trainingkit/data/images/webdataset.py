@@ -21,7 +21,7 @@ from typing import IO, Any, NamedTuple
 import filelock
 
 from trainingkit.core.errors import DataError
-from trainingkit.core.files import cache_folder, write_atomic
+from trainingkit.core.files import SEEK_BUFFER_BYTES, cache_folder, write_atomic
 from trainingkit.core.status import with_progress
 from trainingkit.data.files import (
     READ_ERRORS,
@@ -209,7 +209,7 @@ def _uncompressed(shard: DataFile, copy: Path) -> Path:
 
 def _read_entries(path: Path, label_keys: Sequence[str]) -> list[_Entry]:
     samples: dict[str, dict[str, tarfile.TarInfo]] = {}
-    with open(path, "rb") as file, tarfile.open(fileobj=file, mode="r:") as archive:
+    with open(path, "rb", buffering=SEEK_BUFFER_BYTES) as file, tarfile.open(fileobj=file, mode="r:") as archive:
         end = 0
         for member in archive:
             end = member.offset_data + member.size + -member.size % tarfile.BLOCKSIZE
