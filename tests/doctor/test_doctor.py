@@ -108,7 +108,8 @@ def test_link_check_rejects_a_server_with_the_wrong_token():
 
 
 def test_differences_between_hosts_are_named(host):
-    other = replace(host, name="b", gpus=["T4"], free_disk_bytes=10**9, versions=host.versions | {"torch": "1.0"})
+    versions = host.versions | {"torch": "1.0", "transformers": "1.0"}
+    other = replace(host, name="b", gpus=["T4"], free_disk_bytes=10**9, versions=versions)
     found = {finding.kind: finding for finding in diagnose_hosts([host, other])}
     assert {kind: each.fatal for kind, each in found.items()} == {
         "disk_space": False,
