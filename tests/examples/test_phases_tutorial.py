@@ -19,6 +19,7 @@ ENDLESS = ("--steps", "100000")
 
 
 @pytest.mark.long
+@pytest.mark.timeout(900)  # It runs six commands, and the first compiles its model with an empty cache.
 @pytest.mark.usefixtures("bucket")  # It replaces the server that the page starts.
 def test_phases_tutorial_shows_the_real_output(tmp_path: Path) -> None:
     _, _, _, *corpora, upload, start, again, decay, lengthen, evaluate, export, grep = read_steps(
