@@ -27,6 +27,8 @@ def native() -> ctypes.PyDLL:
     library.send_signal.argtypes = library.receive_signal.argtypes = [ctypes.c_int64]
     library.launch_idle_kernel.argtypes = [ctypes.c_char_p, ctypes.c_double]
     library.launch_idle_kernel.restype = library.forbid_synchronization.restype = None
+    library.break_links.argtypes = [ctypes.c_bool]
+    library.break_links.restype = None
     library.pinned_bytes.restype = ctypes.c_int64
     library.release_idle_pinned_blocks.restype = None
     return library

@@ -35,18 +35,26 @@ TensorLists wrap(const Tensors& tensors) {
   return tensors.empty() ? TensorLists{} : TensorLists{tensors};
 }
 
+// Communicators are numbered as they are created. Those below `firstWithLink` can no longer reach their peers.
+std::atomic<int64_t> nextCommunicator = 0;
+std::atomic<int64_t> firstWithLink = 0;
+// The most ranks of an NCCL operation since a test has last asked. The one that connects a communicator does not count.
+std::atomic<int> mostConnectedRanks = 0;
+
 // What NCCL does where Gloo would raise an error. Sources are in NVIDIA/nccl, or in PyTorch's c10d/nccl2.
 class Communicator {
  public:
   using Time = std::chrono::steady_clock;
 
   // A `defect` is the error with which initialization fails. A lazy communicator initializes in its first operation.
-  Communicator(std::chrono::milliseconds timeout, bool lazy, std::string defect)
-      : timeout(timeout), defect_(std::move(defect)), connected_(!lazy) {}
+  Communicator(int ranks, std::chrono::milliseconds timeout, bool lazy, std::string defect)
+      : timeout(timeout), ranks_(ranks), defect_(std::move(defect)), connected_(!lazy) {}
 
   std::atomic<std::chrono::milliseconds> timeout;
 
   ErrorType error() const { return error_; }
+
+  bool hasDeadLink() const { return ranks_ > 1 && number_ < firstWithLink; }
 
   void requireUsable() const {
     TORCH_CHECK(defect_.empty(), defect_);
@@ -58,7 +66,7 @@ class Communicator {
     Time::time_point began = Time::now();
     try {
       transfer->wait();
-      connected_ = true;
+      if (connected_.exchange(true)) mostConnectedRanks = std::max(mostConnectedRanks.load(), ranks_);
     } catch (const std::exception&) {
       hang(began, hostOutputs);
     }
@@ -110,6 +118,8 @@ class Communicator {
 
   static inline std::atomic<int> spinningKernels_ = 0;
   const std::string errorHandling_ = errorHandling();
+  const int64_t number_ = nextCommunicator++;
+  const int ranks_;
   const std::string defect_;
   std::atomic<bool> connected_;
   std::atomic<bool> aborted_ = false;
@@ -134,7 +144,7 @@ class NcclTransfer final : public Work {
 
  private:
   std::shared_ptr<Communicator> communicator_;
-  WorkPtr transfer_;  // Empty if the connection had already ended.
+  WorkPtr transfer_;  // Empty if the connection had already ended, or if the link is dead.
   Tensors hostOutputs_;
 };
 
@@ -327,7 +337,7 @@ class DeviceBackend final : public Backend {
     communicator_->requireUsable();
     WorkPtr transfer;
     try {
-      transfer = start(hostOutputs, hostInputs);
+      if (!communicator_->hasDeadLink()) transfer = start(hostOutputs, hostInputs);
     } catch (const std::exception& error) {
       // Gloo's errors name their source file. Others are about the arguments.
       if (std::string(error.what()).find("gloo/transport") == std::string::npos) throw;
@@ -364,7 +374,8 @@ class DeviceBackend final : public Backend {
 
 void wrapBackend(c10::intrusive_ptr<ProcessGroup> group, std::string name, int64_t timeoutMs, bool lazy,
                  std::string defect) {
-  auto communicator = std::make_shared<Communicator>(std::chrono::milliseconds(timeoutMs), lazy, defect);
+  auto communicator =
+      std::make_shared<Communicator>(group->getSize(), std::chrono::milliseconds(timeoutMs), lazy, defect);
   c10::intrusive_ptr<Backend> backend =
       c10::make_intrusive<DeviceBackend>(group->getBackend(c10::kCUDA), name, communicator);
   backend->setBoundDeviceId(group->getBoundDeviceId());
@@ -374,6 +385,14 @@ void wrapBackend(c10::intrusive_ptr<ProcessGroup> group, std::string name, int64
 }
 
 }  // namespace
+
+extern "C" void break_links(bool permanently) {
+  firstWithLink = permanently ? INT64_MAX : nextCommunicator.load();
+}
+
+extern "C" int take_connected_ranks() {
+  return mostConnectedRanks.exchange(0);
+}
 
 extern "C" void register_collectives() {
   static auto* library =

@@ -81,9 +81,15 @@ class Interruption:
         for thread in self._aborts:
             thread.join(timeout_s)
 
-    def find_stall(self) -> str:
-        """Return why NCCL's collectives must be given up although no worker is lost, or "". This does not block."""
-        if self.has_begun or not is_gpu(self._device):
+    def find_stall(self, *, is_split: bool) -> str:
+        """Return why NCCL's collectives must be given up although no worker is lost, or "". This does not block.
+
+        Args:
+            is_split: Whether this worker belongs to a split replica.
+        """
+        # Another replica may give up first, while it waits for this one. The link inside this one is still dead then.
+        is_given_up = self._includes_replica if is_split else self.has_begun
+        if is_given_up or not is_gpu(self._device):
             return ""
         if time.monotonic() > self._step_due_s:
             return "a step is overdue by sync.timeout_s"

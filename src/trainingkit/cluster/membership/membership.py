@@ -742,7 +742,7 @@ class Membership:
             return
         if any(self._blocks_collectives(peer) for peer in members):
             self.interruption.interrupt_other_replicas()
-        if stall := self.interruption.find_stall():
+        if stall := self.interruption.find_stall(is_split=bool(status.replica)):
             self.notify(f"NCCL is interrupted, because {stall}. The workers reconnect.", ())
             self.interruption.interrupt_other_replicas()
             if status.replica:
