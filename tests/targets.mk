@@ -90,10 +90,13 @@ test-slow: $(VENV)/.dev
 	@$(PYTEST) --dist worksteal -m "gpu and slow" --junitxml=$(DURATIONS)/$@-gpu.xml $(ARGS); code=$$?; \
 	  $(PYTEST) --dist worksteal -m "slow and not (hub or gpu)" $(ARGS) && exit $$code
 
-# Kill, signal and freeze a host at every failpoint; 30 to 50 minutes.
+# Kill, signal and freeze a host at every failpoint, on CPUs and then on simulated GPUs; 50 to 80 minutes.
+# ARGS may select cases of only one of the two, and pytest exits with 5 if it finds none.
+MISHAPS := $(addprefix tests/trainer/membership/test_,failpoints.py split_failpoints.py late_hosts.py nccl_failures.py)
 test-mishaps: $(VENV)/.dev
-	@$(PYTEST) --dist load tests/trainer/membership/test_failpoints.py tests/trainer/membership/test_split_failpoints.py \
-	  tests/trainer/membership/test_late_hosts.py $(ARGS)
+	@$(PYTEST) --dist load -m "not gpu" $(MISHAPS) $(ARGS); cpu=$$?; \
+	  $(PYTEST) --dist load -m gpu --require-gpu --junitxml=$(DURATIONS)/$@-gpu.xml $(MISHAPS) $(ARGS); gpu=$$?; \
+	  case $$cpu,$$gpu in 0,0 | 0,5 | 5,0) ;; *) exit 1 ;; esac
 
 # Compare each task with transformers on real pretrained models; needs the Hub.
 test-pretrained: $(VENV)/.dev

@@ -140,7 +140,7 @@ def test_an_invited_finetune_is_brief_on_both_machines_and_its_commands_work(sta
     tiny_chat_model(home / "base", hidden_size=128, intermediate_size=256)
     write_chats(home / "chats.jsonl", 200)
     points = failpoints.Failpoints(tmp_path / "points")
-    points.slow.touch()  # The run must not end before the lender has trained.
+    points.slow_down()  # The run must not end before the lender has trained.
     points.arm("step.begin", 1)
     lender_points = failpoints.Failpoints(tmp_path / "lender points")
     lender_points.arm("worker.loaded")

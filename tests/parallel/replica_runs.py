@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import functools
 import json
 from pathlib import Path
 from typing import Any
@@ -89,8 +90,9 @@ def make_recipe(folder: Path, settings: dict[str, Any]) -> Recipe:
     return load_recipe(write_recipe(folder, settings))
 
 
+@functools.cache
 def train_plainly(samples_per_step: int, steps: int, *, lr: float = combinations.LR) -> nn.Module:
-    """Train in one process, with each step's samples in one batch."""
+    """Train in one process, with each step's samples in one batch. Callers must not change the result."""
     model = combinations.tied().train()
     rows = masked_rows()[0]
     optimizer = torch.optim.SGD(model.parameters(), lr=lr, momentum=0.5)

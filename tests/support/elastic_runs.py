@@ -57,6 +57,11 @@ def settings(*overrides: str) -> list[str]:
     return [word for each in overrides for word in ("--set", each)]
 
 
+def own_gpus(host: int, workers: int) -> dict[str, str]:
+    """Return the variables that give each worker of a host a simulated GPU that no other host has."""
+    return {"CUDA_VISIBLE_DEVICES": ",".join(str(host * workers + worker) for worker in range(workers))}
+
+
 class Hosts:
     """Simulates hosts as launcher processes on loopback, each in its own working folder."""
 

@@ -1,4 +1,4 @@
-"""A tiny job, as a recipe's model and data, and as a Trainer script: `python mishap_job.py BEST_STEP BATCH MOMENTUM`.
+"""A tiny job, as a recipe's model and data, and as a Trainer script: `mishap_job.py BEST_STEP BATCH MOMENTUM DEVICE`.
 
 The terms of its loss have separate parameters, so dropout and compression leave the others comparable with an
 undisturbed run. `seen` records when each sample was used, and `clock` the number of updates. While the file `broken`
@@ -45,7 +45,7 @@ def data():
     return rows, rows[:4]
 
 
-def main(best_step, batch, momentum):
+def main(best_step, batch, momentum, device):
     import transformers
 
     class ShowSteps(transformers.TrainerCallback):
@@ -69,7 +69,7 @@ def main(best_step, batch, momentum):
         load_best_model_at_end=True,
         disable_tqdm=True,
         report_to=[],
-        use_cpu=True,
+        use_cpu=device == "cpu",
     )
     train, validation = data()
     optimizers = torch.optim.SGD(model.parameters(), lr=LR, momentum=momentum), None
@@ -81,4 +81,4 @@ def main(best_step, batch, momentum):
 
 
 if __name__ == "__main__":
-    main(int(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3]))
+    main(int(sys.argv[1]), int(sys.argv[2]), float(sys.argv[3]), sys.argv[4])

@@ -22,7 +22,7 @@ from safetensors.torch import load_file
 from ranks import failpoints, until
 from ranks.cli import run_cli
 from support import mishap_job
-from support.elastic_runs import DEADLINE_S, INT4, Hosts, final_weights, settings
+from support.elastic_runs import DEADLINE_S, INT4, Hosts, final_weights, own_gpus, settings
 from support.mishap_job import EVERY, LR, MOMENTUM, STEPS
 from support.open_runs import INVITATION
 from support.ports import reserve_port
@@ -43,7 +43,7 @@ FINAL = "final/model.safetensors"
 LAST = f"out/checkpoint-{STEPS}/model.safetensors"
 RECIPE = f"""
 workers = 1
-run = {{ steps = {STEPS}, log_every = 1, threads = 1, device = "cpu" }}
+run = {{ steps = {STEPS}, log_every = 1, threads = 1 }}
 model = {{ kind = "python", ref = "mishap_job.py:Net" }}
 data = {{ kind = "python", ref = "mishap_job.py:data" }}
 optimizer = {{ kind = "sgd", lr = {LR}, weight_decay = 0.0 }}
@@ -64,6 +64,7 @@ class Job:
     batch: int = 4
     streams: bool = False
     tau: int = 1
+    device: str = "cpu"
 
     @property
     def momentum(self) -> float:
@@ -72,7 +73,7 @@ class Job:
 
     @property
     def script_arguments(self) -> list[str]:
-        return [str(self.best_step), str(self.batch), str(self.momentum)]
+        return [str(self.best_step), str(self.batch), str(self.momentum), self.device]
 
     def prepare(self, folder: Path) -> None:
         folder.mkdir(exist_ok=True)
@@ -84,6 +85,7 @@ class Job:
         if self.is_script:
             return ["train", "mishap_job.py", *options, "--", *self.script_arguments]
         own = settings(
+            f"run.device={self.device}",
             f"model.args.best_step={self.best_step}",
             f"batch.global={self.batch}",
             f"batch.size={self.batch}",
@@ -112,19 +114,26 @@ def train_undisturbed(job: Job) -> Expected:
 
 
 class MishapRun:
-    """An open run that trains slowly until `hurry`. With a relay, `HUB` is only the host that starts the run."""
+    """An open run that trains slowly until `hurry`. With a relay, `HUB` is only the host that starts the run.
 
-    def __init__(self, hosts: Hosts, job: Job, *, compresses: bool = False, has_relay: bool = False) -> None:
+    Args:
+        host_workers: The number of workers on each host. On simulated GPUs, NCCL connects them.
+    """
+
+    def __init__(
+        self, hosts: Hosts, job: Job, *, compresses: bool = False, has_relay: bool = False, host_workers: int = 1
+    ) -> None:
         self.hosts = hosts
         self.job = job
         self.points = [failpoints.Failpoints(self.folder(host) / ".failpoints") for host in range(3)]
         self._compresses = compresses
+        self._host_workers = host_workers
         self._lost_hosts = 0
         self._invitation = ""
         self._route = ["--listen", f"127.0.0.1:{reserve_port()}"]
         for host, points in enumerate(self.points):
             job.prepare(self.folder(host))
-            points.slow.touch()
+            points.slow_down(workers=2 * host_workers)
         if has_relay:
             hosts.start(RELAY, "relay", *self._route)
             self._invitation = hosts.expect(RELAY, INVITATION)[1]
@@ -135,6 +144,8 @@ class MishapRun:
 
     def start(self, host: int, *options: str) -> None:
         """Run a host's command, which is the same each time."""
+        if self.job.device == "cuda":
+            options = ("--workers", str(self._host_workers), *options)
         words = ["join", self._invitation, "--allow-code", *options]
         if host == HUB:
             codec = INT4 if self._compresses else "none"
@@ -146,6 +157,8 @@ class MishapRun:
             words = self.job.command(*overrides, *options, "--invite", *self._route)
         self.points[host].forget_steps()
         variables = {"XDG_CACHE_HOME": self.folder(host) / "cache", failpoints.VARIABLE: self.points[host].folder}
+        if self.job.device == "cuda":
+            variables |= own_gpus(host, self._host_workers)
         self.hosts.start(host, *words, env={name: str(path) for name, path in variables.items()})
         self._invitation = self._invitation or self.hosts.expect(HUB, INVITATION)[1]
 
@@ -156,10 +169,14 @@ class MishapRun:
         assert condition(), f"host {host} has ended before {what}\n{self.hosts.output()}"
 
     def wait_for_steps(self, host: int, *, workers: int, count: int = 3) -> None:
-        """Wait until a host begins `count` further steps in a row with so many workers."""
+        """Wait until a host begins `count` further steps in a row with the workers of so many hosts."""
         points = self.points[host]
         points.forget_steps()
-        self.wait(host, lambda: points.world_sizes()[-count:] == [workers] * count, f"steps of {workers} workers")
+        ranks = workers * self._host_workers
+        lines = count * self._host_workers
+        self.wait(host, lambda: points.world_sizes()[-lines:] == [ranks] * lines, f"steps of {ranks} workers")
+        if self.job.device == "cuda" and self._host_workers > 1:
+            assert points.count_nccl_ranks(ranks) == self._host_workers, "NCCL does not connect the host's workers"
 
     def wait_for_first_best(self) -> None:
         self.hosts.expect(HUB, rf"step +{EVERY + 1}/")
@@ -218,7 +235,7 @@ class MishapRun:
     def finish(self, *numbers: int) -> None:
         """Let these hosts finish, and compare each with an undisturbed run."""
         self.hurry()
-        expected = train_undisturbed(self.job)
+        expected = train_undisturbed(replace(self.job, device="cpu"))
         if self._compresses:  # One sample more or less changes `seen` by 0.025, and one step `clock` by 0.1.
             expected = replace(expected, tolerances=dict.fromkeys(expected.tolerances, 5e-3))
         folders = {host: self.folder(host) if host == HUB else self.hosts.run(host).work for host in numbers}

@@ -1,8 +1,12 @@
-"""Drive an elastic run of split replicas, whose workers can be struck at failpoints, and compare it with PyTorch."""
+"""Drive an elastic run, whose workers can be struck at failpoints, and compare it with PyTorch.
+
+Its replicas are split, unless the settings name no layout. On simulated GPUs, NCCL connects all of its ranks.
+"""
 
 from __future__ import annotations
 
 import contextlib
+import math
 import os
 import random
 import re
@@ -14,7 +18,7 @@ from typing import Any
 
 from parallel.replica_runs import update_error, write_recipe
 from ranks import failpoints, until
-from support.elastic_runs import DEADLINE_S, Hosts, changes, records_of
+from support.elastic_runs import DEADLINE_S, Hosts, changes, own_gpus, records_of
 from support.open_runs import INVITATION
 from trainingkit.core.records import StepRecord
 
@@ -23,6 +27,7 @@ SAMPLES = 12
 GRACE_S = 4
 SETTINGS = {
     "run.steps": STEPS,
+    "run.device": "cpu",
     "run.folder": "runs/job",
     "run.restarts": 8,
     "run.log_every": 1,
@@ -39,6 +44,8 @@ LAYOUTS = {
     "pipeline": {"parallel.pipeline": 2},
     "tensor": {"parallel.tensor": 2},
 }
+SHORT_TIMEOUT = {"sync.timeout_s": 20}
+"""Only a timeout reveals a dead link."""
 ROUNDING_ERROR = 1e-3
 """The limit on `update_error`. Losing or repeating one of the steps gives more than 0.01."""
 
@@ -56,10 +63,16 @@ class SplitRun:
         self.ranks = workers * count
         self._settings = SETTINGS | dict(settings)
         self._workers = workers
+        self._is_on_gpus = self._settings["run.device"] == "cuda"
+        axes = ("shard", "pipeline", "tensor", "context")
+        self._replica_ranks = math.prod(self._settings.get(f"parallel.{axis}", 1) for axis in axes)
+        self._last_mishaps: dict[int, str] = {}
         self._replacements: dict[int, int] = {}
         self.points = [failpoints.Failpoints(self._folder(host) / ".failpoints") for host in range(count)]
+        # Runs on the slow simulated GPU are short, and must not end before the test is ready either.
+        crawls_from = self._settings["run.steps"] // 2 if self._is_on_gpus else failpoints.FIRST_CRAWLING_STEP
         for points in self.points:
-            points.slow.write_text(str(self.ranks))
+            points.slow_down(workers=self.ranks, crawls_from=crawls_from)
 
     def start(self) -> None:
         """Start all hosts. A single one may lose workers instead of hosts."""
@@ -111,12 +124,18 @@ class SplitRun:
         """Start a host again, after its command has ended."""
         self._join(host, self.hosts.expect(via, r"Hosts can join with: trainingkit join (\S+)\n")[1])
 
-    def wait_for_steps(self, host: int, *, ranks: int) -> None:
-        """Wait until each worker of a host has begun about two further steps with so many ranks."""
+    def wait_for_steps(self, host: int, *, ranks: int, steps: int = 2) -> None:
+        """Wait until each worker of a host has begun about so many further steps with so many ranks."""
         points = self.points[host]
         points.forget_steps()
-        count = 2 * self._workers
+        count = steps * self._workers
         self._wait(host, lambda: points.world_sizes()[-count:] == [ranks] * count, f"steps of {ranks} ranks")
+        if self._is_on_gpus and ranks > 1:
+            longest_axis = max(self._replica_ranks, ranks // self._replica_ranks)
+            assert points.count_nccl_ranks(ranks) >= longest_axis, "NCCL does not connect the ranks"
+
+    def wait_for_steps_without_one_host(self, host: int) -> None:
+        self.wait_for_steps(host, ranks=self.ranks - self._workers)
 
     def wait_at(self, host: int, name: str) -> int:
         """Return the process that waits at an armed failpoint."""
@@ -128,9 +147,15 @@ class SplitRun:
 
         Args:
             mishap: "crash", "freeze" for longer than the others wait, or "late crash" at some moment after its release.
+                On GPUs also "dead link", which new communicators avoid.
         """
         pid = self.wait_at(host, name)
         self._replacements[host] = self._count_replacements(host)
+        self._last_mishaps[host] = mishap
+        if mishap == "dead link":
+            self.points[host].break_link(pid)
+            self.points[host].release(name)
+            return
         if mishap == "late crash":
             self.points[host].release(name)
             self._pass_time(host, random.Random(pid).uniform(0, 0.4))
@@ -147,6 +172,17 @@ class SplitRun:
         """Wait until the replica that was struck last on this host has been replaced, and all replicas train."""
         self._wait(host, lambda: self._count_replacements(host) > self._replacements[host], "a replacement")
         self.wait_for_steps(host, ranks=self.ranks)
+
+    def wait_until_recovered(self, host: int) -> None:
+        """Wait until all replicas train again after the last mishap on this host."""
+        mishap = self._last_mishaps[host]
+        if mishap == "dead link":
+            self.wait_for_steps(host, ranks=self.ranks, steps=3)  # The first of them may be the one that hangs.
+            assert self._count_replacements(host) == self._replacements[host], self.hosts.output()
+        elif mishap == "freeze" and self._replica_ranks == 1:  # A whole replica joins again by itself.
+            self.wait_for_steps(host, ranks=self.ranks)
+        else:
+            self.wait_until_replaced(host)
 
     def crash_one_worker(self, host: int) -> None:
         """Kill a worker as it begins a step."""
@@ -192,7 +228,10 @@ class SplitRun:
         self._start(host, "join", address, "--allow-code", "--workers", str(self._workers))
 
     def _start(self, host: int, *words: str) -> None:
-        self.hosts.start(host, *words, env={failpoints.VARIABLE: str(self.points[host].folder)})
+        variables = {failpoints.VARIABLE: str(self.points[host].folder)}
+        if self._is_on_gpus:
+            variables |= own_gpus(host, self._workers)
+        self.hosts.start(host, *words, env=variables)
 
     def _wait(self, host: int, condition, what: str) -> None:
         process = self.hosts.commands[host].process

@@ -173,6 +173,17 @@ LONG_CASES = {
     ("spare.copy", "joiner", "signal"),
     ("script.trained", "hub", "signal"),
 }
+GPU_FAILPOINTS = {
+    "launcher.search": (JOINER, "SIGTERM"),
+    "worker.spawn": (HUB, "kill"),
+    "best.copy": (JOINER, "kill"),
+    "spare.copy": (JOINER, "kill"),
+    "script.trained": (HUB, "kill"),
+    "result.share": (HUB, "freeze"),
+    "result.copy": (JOINER, "kill"),
+    "script.returned": (JOINER, "freeze"),
+}
+"""The victim and the mishap on simulated GPUs. `test_split_failpoints.py` strikes the other failpoints under NCCL."""
 
 
 def list_cases():
@@ -204,8 +215,19 @@ def list_cases():
             yield pytest.param(name, victim, mishap, delayed, options, id="-".join(words), marks=pytest.mark.slow)
 
 
+def list_gpu_cases():
+    """Strike each of `GPU_FAILPOINTS` once. Hosts have two workers, except for a spare, whose job has one sample."""
+    for name, (victim, mishap) in GPU_FAILPOINTS.items():
+        is_spare = SCENARIOS[name] is as_a_spare
+        job = Job(is_script=name.startswith("script."), batch=1 if is_spare else 4, device="cuda")
+        options = {"host_workers": 1 if is_spare else 2}
+        words = name, "hub" if victim == HUB else "joiner", mishap, "script" if job.is_script else "recipe", "gpu"
+        marks = pytest.mark.slow, pytest.mark.gpu(4, simulated=True)
+        yield pytest.param(name, victim, mishap, job, options, id="-".join(words), marks=marks)
+
+
 @pytest.mark.usefixtures("preloaded_trainer")
-@pytest.mark.parametrize(("name", "victim", "mishap", "job", "options"), list(list_cases()))
+@pytest.mark.parametrize(("name", "victim", "mishap", "job", "options"), [*list_cases(), *list_gpu_cases()])
 def test_run_survives_a_mishap(hosts, name, victim, mishap, job, options):
     SCENARIOS[name](MishapRun(hosts, job, **options), victim, name, mishap)
 
