@@ -14,7 +14,7 @@ from trainingkit.cluster import backends
 from trainingkit.core.ring import ring_bytes
 from trainingkit.sync import build
 from trainingkit.sync.auto.forecast import Link
-from trainingkit.sync.auto.link_probe import Network
+from trainingkit.sync.auto.link_probe import Network, RateProbe
 from trainingkit.sync.auto.measurement import Measurement
 
 
@@ -33,6 +33,7 @@ def pretend_link(context: Context, rate: float, compute_s: float = 0.5) -> Itera
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(build, "probe_network", fake_probe)
+        patch.setattr(RateProbe, "measure", lambda *_: rate)
         patch.setattr(Measurement, "row", row)
         yield measured
 

@@ -39,7 +39,7 @@ from trainingkit.sync.auto.bucket_formats import CANDIDATES, BucketFormats, chec
 from trainingkit.sync.auto.estimates import estimate_costs
 from trainingkit.sync.auto.forecast import ExchangeLoad, PredictLoad
 from trainingkit.sync.auto.levels import JOURNAL_CODECS, PLAIN, START_CODEC, Level, possible_levels
-from trainingkit.sync.auto.link_probe import Network, probe_network
+from trainingkit.sync.auto.link_probe import Network, RateProbe, probe_network
 from trainingkit.sync.auto.measurement import Measurement
 from trainingkit.sync.auto.policy import (
     AutoSettings,
@@ -304,6 +304,7 @@ class _CompressionBuilder:
             contract=self.contract,
             load=self._plan_loads(traffic),
             rows_exchange=RowExchange(control, Measurement.width(), self.options.deadline),
+            probe=RateProbe(control, network.plan),
             prepare=self._compile,
             embeddings=self.options.embeddings,
             traffic=traffic,

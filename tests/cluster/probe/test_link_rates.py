@@ -21,6 +21,7 @@ from trainingkit.cluster.tunnel.local import active_agent
 from trainingkit.cluster.tunnel.tunnel import Tunnel
 from trainingkit.core.exchange_plan import plan_exchange
 from trainingkit.core.topology import Topology
+from trainingkit.sync.auto.link_probe import RateProbe
 from trainingkit_lab.netlab import Lab, LabSpec
 
 HOSTS, FAST_HOST, DEADLINE_S = 4, 1, 120.0
@@ -66,7 +67,7 @@ def test_data_that_arrives_at_once_after_a_stall_does_not_flatter_a_link() -> No
 
 
 def main(rank: int, hub: str, result: Path) -> None:
-    """Join the tunnel, probe it twice, and write both topologies to `result`."""
+    """Join the tunnel, probe it twice, and write both topologies to `result`, and the later rate beside it."""
     invitation, listen = Invitation(Address(hub, 29400), bytes(32)), Address("", 29400) if rank == FAST_HOST else None
     with Tunnel.join(invitation, listen) if rank else Tunnel.host(Address("", 29400), secret=bytes(32)) as tunnel:
         store = network.connect_store(Address(tunnel.state().hub_ip, 29500), timeout_s=DEADLINE_S, serve=rank == 0)
@@ -74,6 +75,7 @@ def main(rank: int, hub: str, result: Path) -> None:
         first, rates = find_topology(group, active_agent(), {}, transfer_bytes=0)
         again, _ = find_topology(group, active_agent(), rates, transfer_bytes=0)
         result.write_text(json.dumps([first.to_table(), again.to_table()]))
+        result.with_suffix(".rate").write_text(str(RateProbe(group, plan_exchange(first)).measure(0.0)))
         groups.close_groups()
 
 
@@ -88,6 +90,8 @@ def test_probe_finds_the_slow_uplinks_and_the_fast_reachable_host(tmp_path: Path
         arguments = [[sys.executable, __file__, str(host), lab.address(0), str(files[host])] for host in lab.hosts]
         assert lab.wait([lab.run(host, arguments[host]) for host in lab.hosts], DEADLINE_S) == [0] * HOSTS
     (topology,) = {Topology.from_table(table) for file in files for table in json.loads(file.read_text())}
+    (rate,) = {float(file.with_suffix(".rate").read_text()) for file in files}
+    assert rate == pytest.approx(mbit * 1e6 / 8, rel=0.25)
     print(topology)
     assert [host.is_reachable for host in topology.hosts] == [True, True, False, False]
     assert [topology.hosts[host].upload for host in (0, 2, 3)] == pytest.approx([mbit * 125e3] * 3, rel=0.35)

@@ -67,6 +67,7 @@ class Job:
 
     Batch sizes vary by the fraction `spread`, and the first step takes `cold` times as long. Exchanges of fewer than
     `burst` bytes report 1 GB/s, whatever the link's bandwidth. Larger ones report the fraction `timed_share` of it.
+    Each exchange also waits `late_s` for a late peer, which lowers the rate that it reports. Probes see the true rate.
     """
 
     mbit: float
@@ -78,6 +79,7 @@ class Job:
     spread: float = 0.0
     burst: float = 0.0
     timed_share: float = 1.0
+    late_s: float = 0.0
     plan: ExchangePlan | None = None
     error: float = 0.0
     embeddings: bool | None = None
@@ -89,6 +91,7 @@ class Job:
     def __post_init__(self) -> None:
         self.used: list[Level] = []
         self.compiled: set[str] = set()
+        self.probed_steps: list[int] = []
         self._random = random.Random(0)
         levels = possible_levels(self.settings.max_every)
         self.policy = AutoPolicy(
@@ -105,9 +108,15 @@ class Job:
             contract=self.contract,
             load=self.load,
             rows_exchange=cast(Any, EqualRanks(self.slowness or [1.0] * self.ranks)),
+            probe=cast(Any, self),
             prepare=lambda level: self.compiled.add(level.codec),
             embeddings=self.embeddings,
         )
+
+    def measure(self, _drain_s: float) -> float:
+        """Stand in for `RateProbe`."""
+        self.probed_steps.append(len(self.used))
+        return link_of(self.mbit).bytes_per_s
 
     def load(self, level: Level) -> ExchangeLoad:
         """Return the bytes sent and the codec time of one exchange at `level`."""
@@ -126,6 +135,9 @@ class Job:
             wait_s = max(0.0, self.wire_s(level) - window_s * (1.0 if level.hidden or level.local_steps else 0.15))
             load = self.load(level)
             rate = 1e9 if load.sent_bytes < self.burst else self.timed_share * link_of(self.mbit).bytes_per_s
+            if self.late_s:
+                rate = load.step_bytes / (load.step_bytes / rate + self.late_s)
+                wait_s += self.late_s
             self.used.append(level)
             seen = Measurement(window_s, 0.15 * window_s, wait_s, load.code_s, rate, DELAY_S, tokens, error=self.error)
             self.policy.step_done(len(self.used), seen, self.load)

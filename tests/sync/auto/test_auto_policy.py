@@ -16,6 +16,7 @@ from trainingkit.core.exchange_plan import plan_exchange
 from trainingkit.core.topology import Host, Topology
 from trainingkit.sync.auto.auto_policy import STABLE_STEPS
 from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level, is_watched, possible_levels
+from trainingkit.sync.auto.observations import RECHECK_STEPS
 from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.auto.quality_floor import FIRST_RETRY_STEPS
 from trainingkit.sync.loop_contract import COMPRESS, RECIPE
@@ -50,18 +51,57 @@ def test_measured_exchanges_correct_an_optimistic_link_probe() -> None:
     assert job.run(10).policy.link == link_of(1.5)
 
 
-def test_round_trips_to_a_hub_lower_the_probed_rate_only_if_training_waits() -> None:
+def run_on_homes(**options: Any) -> Job:
     link = link_of(20)
     rate = link.bytes_per_s
     homes = Topology(
         tuple(Host(f"h{rank}", (rank,), rate, 5 * rate, rank == 0) for rank in range(4)), 0, link.latency_s
     )
-    job = Job(20, ranks=4, compute_s=2.0, estimate_s=2.0, timed_share=0.15, plan=plan_exchange(homes)).run(30)
+    return Job(20, ranks=4, compute_s=2.0, estimate_s=2.0, plan=plan_exchange(homes), **options).run(30)
+
+
+def test_round_trips_to_a_hub_lower_the_probed_rate_only_if_training_waits() -> None:
+    job = run_on_homes(timed_share=0.15)
     assert job.used[-1].streams
-    assert job.policy.link == link
+    assert job.policy.link == link_of(20)
+    assert not job.probed_steps
 
     job.mbit = 2
-    assert job.run(30).policy.link.bytes_per_s < rate / 2
+    assert job.run(30).policy.link.bytes_per_s == link_of(2).bytes_per_s
+
+
+def test_late_peers_do_not_lower_the_rate_of_a_steady_link() -> None:
+    job = run_on_homes()
+    job.late_s = 5.0
+    job.run(900)
+    assert job.policy.link == link_of(20)
+    assert set(job.used[29:]) == {job.used[29]}
+    assert 0 < len(job.probed_steps) <= 6
+
+
+def test_level_returns_after_a_dip_that_small_messages_cannot_show_to_have_ended() -> None:
+    job = Job(0.6, SMOLLM2_LORA).run(20)
+    usual = job.used[-1]
+    job.mbit = 0.1
+    assert job.run(20).used[-1].bits_per_step < usual.bits_per_step
+
+    job.mbit = 0.6
+    job.timed_share = 1 / 6  # The exchanges look as slow as before.
+    assert job.run(30).used[-1] == usual
+    assert job.policy.changes[-1].reason.startswith("the link has become faster")
+
+
+def test_resumed_run_finds_that_its_stored_rate_is_too_low() -> None:
+    job = Job(0.6, SMOLLM2_LORA).run(20)
+    usual = job.used[-1]
+    job.mbit = 0.1
+    resumed = job.run(20).resume(mbit=0.6, timed_share=1 / 6)
+    assert resumed.run(1).used[-1] == job.used[-1] != usual
+    assert resumed.run(RECHECK_STEPS + 10).used[-1] == usual
+
+
+def test_link_is_not_probed_again_while_the_level_costs_nothing() -> None:
+    assert not Job(100, SMOLLM2_LORA).run(3 * RECHECK_STEPS).probed_steps
 
 
 def test_switch_to_a_slower_compression_level_cites_accuracy() -> None:

@@ -20,7 +20,7 @@ from support.slow_link import pretend_link
 from trainingkit.sync import build
 from trainingkit.sync.auto import link_probe
 from trainingkit.sync.auto.levels import Level, LevelChange, read_changes, write_change
-from trainingkit.sync.auto.link_probe import Network, probe_network
+from trainingkit.sync.auto.link_probe import Network, RateProbe, probe_network
 from trainingkit.sync.auto.policy import AutoSettings
 
 VOCABULARY, WIDTH = 512, 128
@@ -243,6 +243,33 @@ def test_changing_the_local_step_level_adds_no_round_and_loses_no_step(pool: Poo
     assert rounds == 3 and digest(first) == digest(second)
     moved = first["1.weight"] - language_model().state_dict()["1.weight"]
     torch.testing.assert_close(moved, torch.full_like(moved, 14 * 2.0), rtol=0.005, atol=0.0)
+
+
+def train_with_slow_looking_exchanges(context: Context) -> tuple[float, list[float]]:
+    """Return the estimated rate after exchanges that report a tenth of it, and the results of the real probes."""
+    probed: list[float] = []
+    measure = RateProbe.measure
+
+    def record(probe: RateProbe, _drain_s: float) -> float:
+        probed.append(measure(probe, 0.0))
+        return probed[-1]
+
+    with simulate_slow_link(context):
+        script = Script(context, local_steps=False)
+        script.train(range(8))
+        with simulate_slow_link(context, rate=RATE / 10), pytest.MonkeyPatch.context() as patch:
+            patch.setattr(RateProbe, "measure", record)
+            script.train(range(8, 20))
+        rate = script.sync.policy.link.bytes_per_s
+        script.sync.close()
+    return rate, probed
+
+
+def test_ranks_probe_once_and_keep_the_rate_of_a_link_that_is_not_slower(pool: Pool) -> None:
+    results = pool.run(train_with_slow_looking_exchanges, 3)
+    rate, probed = results[0]
+    assert results == [results[0]] * 3
+    assert rate == RATE and len(probed) == 1
 
 
 def probe_simulated_link(context: Context, hosts: str, rate: float) -> tuple[Network, float]:

@@ -8,7 +8,7 @@ auto_policy       Decides when to apply the rule. `estimates` gives it the costs
 policy_state      Holds the state of that policy, and reads the stored states of all releases.
 policy            The interface through which a synchronizer gets each step's level, also for a fixed codec or a replay.
 observations      Estimates the compute time from past steps, and detects a change of the link.
-measurement       Times each step. `link_probe` measures the link before the first one.
+measurement       Times each step. `link_probe` measures the link before the first one, and on demand.
 levels            Lists the available levels, and records which was chosen at which step.
 bucket_formats    Chooses a number format for each bucket within a level's bytes.
 traffic           Forecasts a running job on other hosts or links, for `status` and spares.

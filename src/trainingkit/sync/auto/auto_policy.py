@@ -16,6 +16,7 @@ import math
 import statistics
 from collections.abc import Callable, Sequence
 from dataclasses import replace
+from functools import partial
 from typing import Any
 
 from trainingkit.codec import parse
@@ -36,7 +37,7 @@ from trainingkit.sync.auto.levels import (
     all_levels,
     within_limits,
 )
-from trainingkit.sync.auto.link_probe import Network
+from trainingkit.sync.auto.link_probe import Network, RateProbe
 from trainingkit.sync.auto.measurement import Measurement, combine_measurements
 from trainingkit.sync.auto.observations import RECENT_STEPS, LinkMonitor
 from trainingkit.sync.auto.policy import AutoSettings, Policy
@@ -49,7 +50,7 @@ from trainingkit.sync.auto.policy_state import (
     SavedConditions,
     Startup,
 )
-from trainingkit.sync.auto.rule import SLACK, Choice, forecast_choice, quality_note
+from trainingkit.sync.auto.rule import SLACK, Choice, forecast_choice, is_accurate, quality_note
 from trainingkit.sync.auto.shard_traffic import ShardTraffic
 from trainingkit.sync.control import RowExchange
 from trainingkit.sync.loop_contract import LoopContract
@@ -86,6 +87,7 @@ class AutoPolicy(Policy):
         contract: If it names no optimizers, local steps wait for `review_loop`.
         load: Predicts the traffic at one of `levels`, until DDP has formed its buckets.
         rows_exchange: Gathers the measurements of all ranks.
+        probe: Measures the link again, on the group of `rows_exchange`.
         prepare: Compiles a level's kernels. All ranks call it before the level's first exchange.
         embeddings: The user's setting. With None, embeddings are compressed.
         traffic: Makes the ranks of a split replica decide alike. `load` must then be that of its `model`.
@@ -108,6 +110,7 @@ class AutoPolicy(Policy):
         contract: LoopContract,
         load: PredictLoad,
         rows_exchange: RowExchange,
+        probe: RateProbe,
         prepare: Callable[[Level], None],
         embeddings: bool | None = None,
         traffic: ShardTraffic | None = None,
@@ -121,6 +124,7 @@ class AutoPolicy(Policy):
         self._costs = costs
         self._predict_load = load
         self._rows_exchange = rows_exchange
+        self._probe = probe
         self._prepare = prepare
         self._embeddings = embeddings
         self._traffic = traffic
@@ -343,7 +347,7 @@ class AutoPolicy(Policy):
         window = ComputeWindow(compute_s, ASSUMED_OVERLAP * compute_s, self._settings.shared)
         self._state = PolicyState()
         self._startup = Startup(awaits_first_step=self.slow_link, is_checked=self._network.link is None)
-        self._observed = Observations(LinkMonitor(self._network.link or ONE_HOST_LINK))
+        self._observed = Observations(LinkMonitor(self._network.link or ONE_HOST_LINK, self._probe_rate))
         self._assumed = Assumptions(window, self._network.plain_bytes)
         self._outlook = Outlook()
         if self.slow_link:
@@ -386,7 +390,7 @@ class AutoPolicy(Policy):
         for before in (saved.probed_rate, max(rate, saved.link.bytes_per_s)):
             if self._network.is_slow(min(before, rate)) and _differ_significantly(before, rate):
                 return f"the link has changed to {format_rate(rate)}" if self._network.link else "there is one host"
-        self._observed.monitor = LinkMonitor(saved.link)
+        self._observed.monitor = LinkMonitor(saved.link, self._probe_rate)
         self._startup = saved.startup
         return ""
 
@@ -411,7 +415,7 @@ class AutoPolicy(Policy):
         level = self.level
         if not self._startup.is_checked and combined.code_s > 0 and self._costs.code_s(level) > 0:
             self._observed.code_scales.append(combined.code_s / self._costs.code_s(level))
-        cause = self._detect_change(combined, [each.rate for each in ranks])
+        cause = self._detect_link_change(combined, [each.rate for each in ranks]) or self._detect_job_change()
         is_check = not self._startup.is_checked and self._observed.history.steps >= CHECK_STEPS
         if is_check:
             self._startup.is_checked = True
@@ -420,18 +424,25 @@ class AutoPolicy(Policy):
         if cause or is_check or self._startup.awaits_warm_step:
             self._decide(step, cause)
 
-    def _detect_change(self, combined: Measurement, rates: Sequence[float]) -> str:
-        """Return what has changed since the last decision, or "". `rates` has each rank's measured rate."""
+    def _detect_link_change(self, combined: Measurement, rates: Sequence[float]) -> str:
+        """Return how the link has changed, or "". `rates` has each rank's measured rate. This may probe the link."""
         level = self.level
         before = self.link
+        monitor = self._observed.monitor
         load = self._load(level.synchronous)
         if level.streams:  # Each step measures one fragment.
             load = replace(load, bucket_bytes=(load.step_bytes,))
         stretched = replace(combined, rate=self._network.combine_rates(level, load, rates, before))
-        if self._observed.monitor.observe(
-            stretched, load.stretch * load.sent_bytes, at_once=level.hidden or level.local_steps
-        ):
+        if monitor.observe(stretched, load.stretch * load.sent_bytes, at_once=level.hidden or level.local_steps):
             return "the link has become " + ("slower" if self.link.bytes_per_s < before.bytes_per_s else "faster")
+        steps = self._steps_per_measurement * level.accumulate
+        would_gain = self._network.link is not None and (level.hidden or not is_accurate(level))
+        if monitor.recheck(steps, self._assumed.window.compute_s, would_gain=would_gain):
+            return "the link has become faster"
+        return ""
+
+    def _detect_job_change(self) -> str:
+        """Return what else has changed since the last decision, or ""."""
         plain = self._load(self.levels[0])
         if _differ_significantly(plain_bytes := plain.stretch * plain.sent_bytes, self._assumed.plain_bytes):
             self._assumed.plain_bytes = plain_bytes
@@ -447,6 +458,17 @@ class AutoPolicy(Policy):
             if abs(self._observed.history.blocked_s() - blocked_s) > GAIN_TOLERANCE * (compute_s + blocked_s):
                 return "the time in the script's own collectives has changed"
         return ""
+
+    def _probe_rate(self, link: Link) -> float:
+        """Measure the link once the messages in flight have had their time on `link`. All ranks must call this."""
+        level = self.level
+        drain_s = 0.0
+        if level.streams:
+            drain_s = self._load(level).transfer_s(link) / level.every
+        elif level.hidden or level.local_steps:
+            drain_s = self._load(level.synchronous).transfer_s(link)
+        measure = partial(self._probe.measure, drain_s)
+        return measure() if self._traffic is None else self._traffic.probe_rate(measure)
 
     def _expected_window(self) -> ComputeWindow:
         """Return the measured compute times, or the shorter ones that load balancing is about to reach."""

@@ -5,27 +5,35 @@ a second on a slow link and milliseconds on a fast one. Nothing is measured if a
 
 Three or more invited hosts have measured each host's link already (`cluster.probe.links`). The slowest uplink then
 stands for the link, and each level's traffic is stretched to the time that its `ExchangePlan` takes.
+
+During training, a `RateProbe` measures the rate again when `observations.LinkMonitor` asks for that.
 """
 
 from __future__ import annotations
 
+import time
 import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
+from typing import cast
 
 import torch
 import torch.distributed as dist
 
+from trainingkit.cluster.groups import GROUP_SOCKETS
 from trainingkit.cluster.machine import host_key
-from trainingkit.cluster.probe.collectives import measure_growing_all_reduces
+from trainingkit.cluster.point_to_point import Transfers, TransferWaiter
+from trainingkit.cluster.probe.collectives import GROWTH_ENOUGH_S, MAX_LATENCY_SHARE, measure_growing_all_reduces
+from trainingkit.cluster.probe.transfers import time_transfers
 from trainingkit.core.exchange_plan import ExchangePlan, plan_exchange
 from trainingkit.core.ring import ring_bytes
 from trainingkit.sync.auto.forecast import ExchangeLoad, Link
 from trainingkit.sync.auto.levels import PLAIN, Level
 from trainingkit.sync.auto.traffic import find_stretch, plan_level, route
-from trainingkit.sync.control import RowExchange
+from trainingkit.sync.control import RowExchange, max_over_ranks
 
 MAX_PROBE_BYTES = 16 << 20
+RATE_PROBE_BYTES = tuple(MAX_PROBE_BYTES >> halvings for halvings in range(10, -1, -1))
 SLOW_EXCHANGE_S = 0.25
 FAST_RATE = 2.5e8
 """A link below this rate, in bytes per second, is slow if an uncompressed exchange takes over `SLOW_EXCHANGE_S`."""
@@ -114,6 +122,53 @@ class Network:
         return max(known.bytes_per_s, self.link_rate(load, confirmed))
 
 
+class RateProbe:
+    """Measures the link's rate between two steps, while training waits for about two seconds.
+
+    Every rank sends to the next one at the same time. That loads the links like a ring all-reduce, but takes one round
+    trip however many ranks there are. Unlike an exchange, it includes no wait for a host that is still computing.
+
+    Args:
+        group: A Gloo group that is idle during `measure`.
+        plan: The compressed exchange, if each host's link has been measured.
+    """
+
+    def __init__(self, group: dist.ProcessGroup, plan: ExchangePlan | None) -> None:
+        self._group = group
+        self._plan = plan
+        self._waiter = TransferWaiter(group)
+
+    def measure(self, drain_s: float) -> float:
+        """Return the bytes per second, equally on all ranks. All ranks must call this.
+
+        Args:
+            drain_s: How long the messages in flight may need. They would share the link with the probe.
+
+        Raises:
+            RuntimeError: If another rank has failed.
+            PeerLost: The same, if a control message shows it.
+        """
+        max_over_ranks(self._group, [0.0])  # The last rank starts its message only now.
+        time.sleep(drain_s)
+        empty_s = min(self._time_transfer(1) for _ in range(2))
+        last = time_transfers(self._time_transfer, RATE_PROBE_BYTES, empty_s=empty_s, enough_s=GROWTH_ENOUGH_S)
+        total_s = min(last.seconds, self._time_transfer(last.n_bytes))  # Noise only adds time.
+        data_s = max(total_s - empty_s, total_s / 4)
+        rate = last.n_bytes / min(total_s, (1.0 + MAX_LATENCY_SHARE) * data_s)
+        return rate if self._plan is None else rate * _find_ring_stretch(self._plan)
+
+    def _time_transfer(self, n_bytes: int) -> float:
+        """Return the seconds until the last rank has received this many bytes from its neighbor."""
+        rank = self._group.rank()
+        ranks = self._group.size()
+        sent = [((rank + 1) % ranks, torch.zeros(n_bytes, dtype=torch.uint8, device="cpu"))]
+        received = [((rank - 1) % ranks, torch.empty(n_bytes, dtype=torch.uint8, device="cpu"))]
+        began_s = time.perf_counter()
+        work = self._waiter.watch(Transfers(self._group, sent=sent, received=received))
+        GROUP_SOCKETS.wait(cast(dist.Work, work))
+        return max_over_ranks(self._group, [time.perf_counter() - began_s])[0]
+
+
 def probe_network(
     group: dist.ProcessGroup,
     control: dist.ProcessGroup,
@@ -140,8 +195,7 @@ def probe_network(
     if len(set(hosts)) == 1:
         return Network(hosts, plain_bytes)
     if plan is not None and (rate := plan.topology.slowest_upload):
-        stretch = find_stretch(plan_exchange(plan.topology, compressed=False), 1)
-        return Network(hosts, stretch * plain_bytes, Link(rate, plan.topology.latency_s), plan)
+        return Network(hosts, _find_ring_stretch(plan) * plain_bytes, Link(rate, plan.topology.latency_s), plan)
     if known is not None:
         return Network(hosts, plain_bytes, known)
     if plan is None or not plan.by_host or "nccl" in dist.get_backend_config(group):
@@ -156,6 +210,11 @@ def probe_network(
 def gather_hosts(control: dist.ProcessGroup) -> tuple[int, ...]:
     """Return an ID of each rank's host. All ranks of this Gloo group must call this."""
     return tuple(map(int, _gather_scalar(RowExchange(control, 1), zlib.crc32(host_key().encode()))))
+
+
+def _find_ring_stretch(plan: ExchangePlan) -> float:
+    """Return how many times as long a ring takes on these hosts as one rank's bytes need on the slowest uplink."""
+    return find_stretch(plan_exchange(plan.topology, compressed=False), 1)
 
 
 def _measure_link(group: dist.ProcessGroup, values: RowExchange, gradient_bytes: int, device: torch.device) -> Link:

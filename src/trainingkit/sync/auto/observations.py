@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 import statistics
 from collections import deque
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from trainingkit.sync.auto.forecast import ASSUMED_OVERLAP, ComputeWindow, Link
 from trainingkit.sync.auto.measurement import UNKNOWN, Measurement, combine_measurements
@@ -26,6 +26,15 @@ TRUSTED_BYTES, TRUSTED_S = 1 << 20, 0.25
 """A fast exchange counts only if it was this large, or was expected to take this long."""
 LONG_S = 0.25
 """An uninterrupted transfer of this duration measures the link better than the probe does."""
+RECHECK_S, RECHECK_STEPS = 600.0, 200
+"""A link that may have become faster is probed after this much compute time, and at least this many steps."""
+EARLY_RECHECK_SHARE = 1 / 8
+"""After a fall, the first probe comes after this fraction of the interval. The fraction then doubles each time."""
+REFUTED_FACTOR = 2.0
+"""Once a probe has shown that slow exchanges were not the link's fault, they must become this much slower to count."""
+
+ProbeRate = Callable[[Link], float]
+"""Measures the link's bytes per second, given a link on which the messages in flight would certainly arrive."""
 
 
 class StepHistory:
@@ -75,17 +84,23 @@ class StepHistory:
 
 
 class LinkMonitor:
-    """Detects a lasting change of the link's rate from the transfers of training.
+    """Detects a lasting change of the link's rate, from the transfers of training and from probes.
 
-    A late peer makes a transfer look slow, so a slow one counts only if training had to wait for it. A message that
-    fits into socket buffers or a traffic shaper's burst looks fast, so a fast one counts only if it was large.
+    A late peer makes a transfer look slow, and the more so the smaller it is. Slow transfers for which training had to
+    wait therefore only start a probe. A message that fits into socket buffers or a traffic shaper's burst looks fast,
+    so a fast one counts only if it was large. Small messages cannot show a faster link, which `recheck` finds instead.
 
     Attributes:
         link: The probed link, or the latest one that was detected.
     """
 
-    def __init__(self, link: Link) -> None:
+    def __init__(self, link: Link, probe: ProbeRate) -> None:
         self.link = link
+        self._probe = probe
+        self._refuted_rate = math.inf
+        self._rate_before_fall = 0.0
+        self._recheck_share = 1.0
+        self._steps_since_probe = 0
         self._rates: list[float] = []
         self._long_rates: deque[float] = deque(maxlen=RECENT_STEPS)
         self._faster_steps = FASTER_STEPS
@@ -113,15 +128,61 @@ class LinkMonitor:
             self._long_rates.append(step.rate)
         rate = self.link.bytes_per_s
         waited = sent_bytes >= MIN_WIRE_S * step.rate and step.exposed_s >= MIN_WAIT_SHARE * step.window_s
-        is_slower = waited and step.rate * SLOWER_FACTOR < rate
+        is_slower = waited and step.rate * SLOWER_FACTOR < rate and step.rate * REFUTED_FACTOR < self._refuted_rate
         is_faster = sent_bytes >= min(TRUSTED_BYTES, TRUSTED_S * rate) and step.rate > FASTER_FACTOR * rate
         earlier = [each for each in self._rates if (each < rate) == is_slower]
         self._rates = [*earlier, step.rate] if is_slower or is_faster else []
         if len(self._rates) < (SLOWER_STEPS if is_slower else self._faster_steps):
             return False
-        if is_slower and self._got_faster:
-            self._faster_steps *= 2
-        self.link = Link(statistics.median_low(self._rates), self.link.latency_s)
-        self._rates, self._got_faster = [], is_faster
-        self._long_rates.clear()
+        observed = statistics.median_low(self._rates)
+        self._rates = []
+        if is_slower:
+            return self._lower_if_confirmed(observed)
+        self._set_rate(observed)
+        self._got_faster = True
         return True
+
+    def recheck(self, steps: int, compute_s: float, *, would_gain: bool) -> bool:
+        """Count steps, probe the link if that is due, and return whether `link` has become faster.
+
+        Args:
+            compute_s: The compute time of one step.
+            would_gain: Whether a faster link would allow a better compression level.
+        """
+        self._steps_since_probe += steps
+        if self._steps_since_probe < self._recheck_share * max(RECHECK_STEPS, RECHECK_S / compute_s):
+            return False
+        self._steps_since_probe = 0
+        self._recheck_share = min(1.0, 2 * self._recheck_share)
+        self._refuted_rate = math.inf  # The link may have slowed down by less than `REFUTED_FACTOR` since.
+        rate = self.link.bytes_per_s
+        has_fallen = SLOWER_FACTOR * rate < self._rate_before_fall
+        if not (would_gain or has_fallen):
+            return False
+        probed = self._probe(self.link)
+        # A probe lacks the overheads of an exchange, so only a return to an earlier rate needs no wide margin.
+        if probed <= rate * (SLOWER_FACTOR if has_fallen else FASTER_FACTOR):
+            return False
+        self._set_rate(probed)
+        return True
+
+    def _lower_if_confirmed(self, observed: float) -> bool:
+        """Probe the link after slow transfers at the rate `observed`, and return whether `link` has changed."""
+        # Both are lower bounds. The probe uses Gloo, which may be slower than the exchange's own path.
+        rate = max(observed, self._probe(Link(observed, self.link.latency_s)))
+        self._steps_since_probe = 0
+        self._refuted_rate = observed if observed * SLOWER_FACTOR < rate else math.inf
+        if rate * SLOWER_FACTOR >= self.link.bytes_per_s:
+            return False
+        if self._got_faster:
+            self._faster_steps *= 2
+        self._got_faster = False
+        self._rate_before_fall = max(self._rate_before_fall, self.link.bytes_per_s)
+        self._recheck_share = EARLY_RECHECK_SHARE
+        self._set_rate(rate)
+        return True
+
+    def _set_rate(self, rate: float) -> None:
+        self.link = Link(rate, self.link.latency_s)
+        self._rates = []
+        self._long_rates.clear()

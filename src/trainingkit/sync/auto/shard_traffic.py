@@ -113,6 +113,10 @@ class ShardTraffic:
         hosts, plain_bytes, link = _share(self.replica, measured)
         return Network(tuple(hosts), self.stretch * plain_bytes, link and Link(*link), parts_per_link=self.stretch)
 
+    def probe_rate(self, measure: Callable[[], float]) -> float:
+        """Return the link's rate as the busiest ranks measure it during training. All ranks must call this."""
+        return _share(self.replica, measure() if self.is_busiest else None)
+
     def combine(self, own: Measurement) -> Measurement:
         """Return the replica's measurement of a step, given this rank's. All ranks of the replica must call this.
 
