@@ -282,6 +282,19 @@ def test_block_trial_overrules_the_default_only_clearly_and_is_remembered(
                 assert "a block ran at" in str(kit.session.notes)
 
 
+@pytest.mark.long
+def test_block_trial_counts_requantization_against_a_small_batch(tmp_path, base, monkeypatch):
+    def uses_int8(batch):
+        with open_kit(tmp_path / str(batch), base, AUTO, f"batch.global={batch}") as kit:
+            return any(map(frozen_matmul, kit.model.modules()))
+
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
+    monkeypatch.setattr(block_trial, "_time", lambda *_: 1.0)
+    monkeypatch.setattr(int8_base, "_time_requantization", lambda _: 0.2)
+    with mock.patch.multiple(int8_base, MIN_WEIGHTS=0, MIN_SAMPLES=0, matmul_instructions=lambda: ["avx2"]):
+        assert [uses_int8(batch) for batch in (2, 32)] == [False, True]
+
+
 def test_auto_skips_int8_and_its_timing_for_a_small_model(tmp_path, base):
     with mock.patch.object(int8_base, "choose_by_block", None), open_kit(tmp_path, base, AUTO, "run.steps=999") as kit:
         assert not any(map(frozen_matmul, kit.model.modules()))

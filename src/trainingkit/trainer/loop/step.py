@@ -393,8 +393,10 @@ class StepEngine:
         failpoint("step.begin", self._state.step)
         self._weight_at_start = self._accumulator.weighting.previous_total
         clear_gradients(self._state.optimizer)
-        for matmul in self._int8_matmuls:
-            matmul.begin_step(self._state.step)
+        if self._int8_matmuls:
+            with self._clock.phase("update"):  # Like the optimizer's step, it would also delay one host alone.
+                for matmul in self._int8_matmuls:
+                    matmul.begin_step(self._state.step)
         if self._fitter is not None:
             self._fitter.begin_step()
         if self._faults is not None:

@@ -10,7 +10,9 @@ from __future__ import annotations
 import contextlib
 import functools
 import gc
+import itertools
 import math
+import time
 from collections.abc import Callable, Collection, Iterator
 from dataclasses import dataclass
 from functools import partial
@@ -37,17 +39,26 @@ from trainingkit.models.streaming import CACHE_BYTES, WeightCache, retry_with_st
 from trainingkit.parallel.activation_checkpointing import CheckpointedBlock, disable_kv_cache
 from trainingkit.parallel.pipeline import Pipeline
 from trainingkit.precision.compute import DTYPES, ComputePrecision
-from trainingkit.precision.int8 import BACKWARD, FORWARD, InputQuantizer, Int8Matmul, matmul_shape, unsupported_reason
+from trainingkit.precision.int8 import (
+    BACKWARD,
+    FORWARD,
+    REQUANTIZE_STEPS,
+    InputQuantizer,
+    Int8Matmul,
+    matmul_shape,
+    unsupported_reason,
+)
 from trainingkit.precision.int8_calibration import Pass, accurate_passes, calibrate
 from trainingkit.trainer.batch import IGNORED, count_targets, to_device
 from trainingkit.trainer.memory_model import int8_layers
 from trainingkit.trainer.session.session import Session
-from trainingkit.trainer.tuning.block_trial import choose_by_block, trial_batch
+from trainingkit.trainer.tuning.block_trial import choose_by_block, trial_batch, trial_share
 from trainingkit.trainer.tuning.compiling import format_features
 from trainingkit.trainer.tuning.first_batch import FirstBatch, FirstBlock
 from trainingkit.tuning import ChoiceCache, Winner
 
 CHOICE = "int8 passes"
+REQUANTIZATION_TRIALS = 2
 MIN_WEIGHTS, MIN_SAMPLES = 50_000_000, 100
 """With fewer frozen weights in linear layers or fewer samples in the run, "auto" stays exact and measures nothing."""
 FAST_INT8_INSTRUCTIONS = ("avx2", "avx_vnni", "avx512f", "avx512_vnni", "avx512_bf16")
@@ -183,7 +194,9 @@ class Int8Base:
     def _faster_passes(self) -> tuple[set[Pass], str]:
         """Return all passes if int8 is faster here, or else none. Pipeline stages lack the inputs for a trial."""
         block = FirstBlock(self._recipe, self._session, self._model, trial_batch(self._corpus))
-        winner = _choose_matmuls(block, is_timed=self._pipeline is None and bool(block.blocks))
+        ranks = self._session.data_ranks
+        share = trial_share(self._corpus, block.batch, self._recipe.samples_per_step(ranks) / ranks)
+        winner = _choose_matmuls(block, share, is_timed=self._pipeline is None and bool(block.blocks))
         del block
         gc.collect()  # The copy is a reference cycle, and the weights are about to fill the memory.
         is_int8 = winner.taken == "int8"
@@ -252,8 +265,12 @@ class _StageBatch(FirstBatch):
         return self.stage_loss()
 
 
-def _choose_matmuls(block: FirstBlock, *, is_timed: bool) -> Winner:
-    """Choose "int8" or "exact" by this CPU's instructions, unless a fused copy of a block shows otherwise."""
+def _choose_matmuls(block: FirstBlock, share: float, *, is_timed: bool) -> Winner:
+    """Choose "int8" or "exact" by this CPU's instructions, unless a fused copy of a block shows otherwise.
+
+    Args:
+        share: The block's batch as a fraction of a worker's step. It bears that much of the requantization.
+    """
     is_favored = any(each in FAST_INT8_INSTRUCTIONS for each in matmul_instructions()[-1:])
     default, alternative = ("int8", "exact") if is_favored else ("exact", "int8")
 
@@ -273,7 +290,26 @@ def _choose_matmuls(block: FirstBlock, *, is_timed: bool) -> Winner:
             else:
                 unwrap_forward(layer, Slot.FROZEN_MATMUL)
 
-    return choose_by_block(block, CHOICE, default, alternative, install) if is_timed else Winner(CHOICE, default)
+    @functools.cache
+    def fixed_s(option: str) -> float:
+        return share * _time_requantization(prepare().values()) if option == "int8" else 0.0
+
+    if not is_timed:
+        return Winner(CHOICE, default)
+    case = f"about 2^{round(math.log2(share))} of a step"
+    return choose_by_block(block, CHOICE, default, alternative, install, case, fixed_s)
+
+
+def _time_requantization(matmuls: Collection[Int8Matmul]) -> float:
+    """Return the mean CPU seconds per step in which these layers quantize their weights again."""
+    period = max(REQUANTIZE_STEPS.values())
+    cycles_s = []
+    for first in range(1, REQUANTIZATION_TRIALS * period, period):
+        began_s = time.thread_time()
+        for step, matmul in itertools.product(range(first, first + period), matmuls):
+            matmul.begin_step(step)
+        cycles_s.append(time.thread_time() - began_s)
+    return min(cycles_s) / period
 
 
 def _uncalibrated_matmul(layer: nn.Module) -> Int8Matmul:

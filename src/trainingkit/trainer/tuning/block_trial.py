@@ -45,14 +45,30 @@ def trial_batch(corpus: Corpus) -> Any:
     return {name: each[rows, :TRIAL_TOKENS] if each.shape == shape else each[rows] for name, each in batch.items()}
 
 
+def trial_share(corpus: Corpus, batch: Any, samples: float) -> float:
+    """Return the size of a `trial_batch`, as a fraction of a step with this many average samples."""
+    usual = next(eval_batches(corpus.train, TRIAL_SAMPLES, limit=TRIAL_SAMPLES))
+    if not is_token_batch(usual):
+        return TRIAL_SAMPLES / samples
+    lengths = usual.get("attention_mask", torch.ones(usual["input_ids"].shape)).sum(-1)
+    return batch["input_ids"].numel() / (samples * float(lengths.float().mean()))
+
+
 def choose_by_block(
-    block: FirstBatch, name: str, default: str, alternative: str, install: Callable[[str], object], case: str = ""
+    block: FirstBatch,
+    name: str,
+    default: str,
+    alternative: str,
+    install: Callable[[str], object],
+    case: str = "",
+    fixed_s: Callable[[str], float] = lambda _option: 0.0,
 ) -> Winner:
     """Choose between two options, and remember the result for this machine and model. A failed trial keeps `default`.
 
     Args:
         install: Makes the block use an option. It is not called if the result is cached.
         case: What the result depends on, besides the model's shapes, the dtype and the threads.
+        fixed_s: Returns the part of an option's work per step, outside the passes, that falls to the block's batch.
     """
     session, recipe = block.session, block.recipe
     tuner = session.tuner or Tuner(users_cache())
@@ -64,7 +80,7 @@ def choose_by_block(
         if (winner := tuner.find(choice)) is None:
             tuner.announce(name)
             try:
-                winner = _run_trial(block, name, default, alternative, install)
+                winner = _run_trial(block, name, default, alternative, install, fixed_s)
             except Exception:  # Training may work where a trial does not, for example if the block cannot be copied.
                 LOG.info("%s could not be timed on a block", name, exc_info=True)
                 block.model.zero_grad(set_to_none=True)
@@ -88,12 +104,20 @@ def median_speedup(measure: Callable[[], float]) -> float:
 
 
 def _run_trial(
-    block: FirstBatch, name: str, default: str, alternative: str, install: Callable[[str], object]
+    block: FirstBatch,
+    name: str,
+    default: str,
+    alternative: str,
+    install: Callable[[str], object],
+    fixed_s: Callable[[str], float],
 ) -> Winner:
+    def time_s(option: str) -> float:
+        return _time(block, install, option) + fixed_s(option)
+
     began_s = time.perf_counter()
     with sleeping_waits():
         block.step()  # The first pass also computes the block's inputs.
-        speedup = median_speedup(lambda: _time(block, install, default) / _time(block, install, alternative))
+        speedup = median_speedup(lambda: time_s(default) / time_s(alternative))
     result = (alternative, default, speedup) if speedup > MIN_SPEEDUP else (default, alternative, 1 / speedup)
     return Winner(name, *result, measured_s=time.perf_counter() - began_s)
 
