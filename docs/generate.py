@@ -11,7 +11,7 @@ import sys
 from collections.abc import Callable
 from pathlib import Path
 
-from generators import claims, homes, memory_table, recipe_keys, results, scaling
+from generators import claims, homes, memory_table, recipe_keys, results, scaling, streaming
 
 DOCS = Path(__file__).resolve().parent
 GENERATORS: dict[str, Callable[..., str]] = {
@@ -27,6 +27,9 @@ GENERATORS: dict[str, Callable[..., str]] = {
     "scaling-pace": scaling.pace,
     "scaling-rehearsal": scaling.rehearsal,
     "scaling-measured": scaling.measured,
+    "streaming-charged": streaming.charged_steps,
+    "streaming-measured": streaming.measured_steps,
+    "streaming-tasks": streaming.task_worths,
 }
 IMAGES: dict[Path, Callable[[], str]] = {DOCS / "images" / "homes.svg": homes.chart}
 _PART = re.compile(r"(?ms)^(<!-- generated: ([^\n]+) -->)$.*?^<!-- end -->$")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from typing import Any
 
-from generators.results import load
+from generators.results import load_scale
 from generators.tables import table
 from trainingkit_lab.bench.launcher import HUB, RELAY
 from trainingkit_lab.bench.render import svg_document, svg_text
@@ -47,7 +47,7 @@ def chart() -> str:
 
 
 def _read_rows() -> list[dict[str, Any]]:
-    return list(load("homes").rows)
+    return list(load_scale("homes").rows)
 
 
 def _draw_route(route: str, rows: Sequence[Mapping[str, Any]]) -> list[str]:

@@ -11,6 +11,7 @@ from trainingkit_lab.bench.render import pictures, render_markdown
 from trainingkit_lab.bench.result import Result, read
 from trainingkit_lab.bench.suite.papers import STEP_SHARES
 from trainingkit_lab.bench.suite.papers.workloads import WORKLOADS
+from trainingkit_lab.bench.suite.scale.summary import summarize_runs
 
 RESULTS = Path(__file__).resolve().parents[2] / "benchmarks" / "results"
 
@@ -18,6 +19,11 @@ RESULTS = Path(__file__).resolve().parents[2] / "benchmarks" / "results"
 def load(name: str) -> Result:
     """Read a stored result."""
     return read(RESULTS / f"{name}.json")
+
+
+def load_scale(name: str) -> Result:
+    """Read a result of `bench scale`, and charge its runs the extra steps of today's table."""
+    return summarize_runs(load(name).facts["runs"])
 
 
 def find_row(result: Result, **values: object) -> dict[str, Any]:

@@ -6,7 +6,7 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, NamedTuple
 
-from generators.results import RESULTS, load
+from generators.results import RESULTS, load, load_scale
 from generators.tables import table
 from trainingkit.core.exchange_plan import Traffic, plan_exchange
 from trainingkit.core.topology import Host, Topology
@@ -117,7 +117,7 @@ def pace() -> str:
     """Return the speedups and the checks of the stored result of `bench scale --parts pace`."""
     if not (RESULTS / "pace.json").exists():
         return "No result is stored. Run the command below."
-    result = load("pace")
+    result = load_scale("pace")
     lines = []
     for stored in result.rows:
         row = Row(stored["run"])

@@ -230,7 +230,7 @@ def test_invalid_options_are_refused_before_launch(options, field, found, next_s
 
 def test_the_gain_of_a_short_job_counts_its_join_and_its_final_merge(command: Command):
     job = "--params 84e6 --lora --step-alone 1.7s"
-    answers = [advise_at_home(command, f"{job} {steps}").splitlines()[0] for steps in ("--steps 200", "")]
+    answers = [advise_at_home(command, f"{job} {steps}").splitlines()[0] for steps in ("--steps 100", "")]
     short, long = (float(re.findall(r"\d\.\d", answer)[0]) for answer in answers)
     assert 1.2 < short < long - 0.1
     assert advise_at_home(command, f"{job} --steps 5").startswith("This job is too short")

@@ -256,16 +256,14 @@ def test_resumed_optimizer_states_are_merged_unless_they_are_shards(pool, kind, 
 
 def run_with_steps_that_become_longer(context):
     with contextlib.ExitStack() as later, mock.patch.object(Script, "change_midway") as change:
-        change.side_effect = lambda: later.enter_context(pretend_link(context, 500.0, compute_s=1.5))
-        return run_script(context, AUTO, "scaler", rate=500.0, before_end=later.close)
+        change.side_effect = lambda: later.enter_context(pretend_link(context, 300.0, compute_s=1.5))
+        return run_script(context, AUTO, "scaler", rate=300.0, before_end=later.close)
 
 
 def test_auto_changes_the_message_of_a_launched_script(pool):
     first, second = pool.run(run_with_steps_that_become_longer, 2)
     assert first == second
-    assert re.search(
-        r"stream\(4, .*topk.*stream\(4, keep=0.5\)\|all\S+ from step \d+: the compute time", first["notices"]
-    )
+    assert re.search(r"density=0\.0\d.*density=0\.125, \S+ from step \d+: the compute time", first["notices"])
     assert first["loss"] < 0.2
     best_losses = [best for _, best in first["agreed"]]
     assert first["loss"] < best_losses[-11], "the shared weights still improve after the change"

@@ -394,9 +394,8 @@ class Synchronizer(Sync):
 
     @property
     def message_lag(self) -> int:
-        """The delay of `stream`, and otherwise 1. See `LoopHooks.message_lag`."""
-        every = self.local.spec.every if self.local is not None and self.local_steps else None
-        return every.lag if isinstance(every, Stream) else 1
+        """That of the local steps, and otherwise 1. See `LoopHooks.message_lag`."""
+        return self.local.spec.every.message_lag if self.local is not None and self.local_steps else 1
 
     # Switching
 

@@ -49,12 +49,15 @@ class EqualRanks:
 
     rank = 1
 
-    def __init__(self, slowness: Sequence[float]) -> None:
+    def __init__(self, slowness: Sequence[float], unevenness: float) -> None:
         self._slowness = slowness
+        self._unevenness = unevenness
+        self._random = random.Random(1)
         self._rows: list[list[float]] | None = None
 
     def start(self, row: Sequence[float]) -> None:
-        self._rows = [[row[0] * factor, *row[1:]] for factor in self._slowness]
+        factors = [factor * self._random.lognormvariate(0.0, self._unevenness) for factor in self._slowness]
+        self._rows = [[row[0] * factor, *row[1:]] for factor in factors]
 
     def finish(self) -> list[list[float]] | None:
         rows, self._rows = self._rows, None
@@ -68,6 +71,7 @@ class Job:
     Batch sizes vary by the fraction `spread`, and the first step takes `cold` times as long. Exchanges of fewer than
     `burst` bytes report 1 GB/s, whatever the link's bandwidth. Larger ones report the fraction `timed_share` of it.
     Each exchange also waits `late_s` for a late peer, which lowers the rate that it reports. Probes see the true rate.
+    The loop reports the times `update_s` in turn. `unevenness` is the relative deviation of each rank's own step.
     """
 
     mbit: float
@@ -80,6 +84,8 @@ class Job:
     burst: float = 0.0
     timed_share: float = 1.0
     late_s: float = 0.0
+    update_s: Sequence[float] = ()
+    unevenness: float = 0.0
     plan: ExchangePlan | None = None
     error: float = 0.0
     embeddings: bool | None = None
@@ -107,7 +113,7 @@ class Job:
             ),
             contract=self.contract,
             load=self.load,
-            rows_exchange=cast(Any, EqualRanks(self.slowness or [1.0] * self.ranks)),
+            rows_exchange=cast(Any, EqualRanks(self.slowness or [1.0] * self.ranks, self.unevenness)),
             probe=cast(Any, self),
             prepare=lambda level: self.compiled.add(level.codec),
             embeddings=self.embeddings,
@@ -141,6 +147,8 @@ class Job:
             self.used.append(level)
             seen = Measurement(window_s, 0.15 * window_s, wait_s, load.code_s, rate, DELAY_S, tokens, error=self.error)
             self.policy.step_done(len(self.used), seen, self.load)
+            if self.update_s:
+                self.policy.add_update_time(self.update_s[len(self.used) % len(self.update_s)])
         return self
 
     def resume(self, **changes: Any) -> Job:

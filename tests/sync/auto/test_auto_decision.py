@@ -52,7 +52,8 @@ def test_four_homes_give_up_some_pace_to_avoid_the_sparsest_replies(lora):
     homes = Topology(tuple(Host(f"h{rank}", (rank,), rate, 5 * rate, rank == 0) for rank in range(4)), 0, 0.03)
     decision = decide(lora, [1.7 / 16] * 4, homes)
     assert len(decision.hosts) == 4
-    assert (decision.choice.level.every, decision.choice.level.density) == (4, 1 / 16)
+    level = decision.choice.level
+    assert level.bits_per_step * level.reply_size > 1.5 * LOCAL_STEP_LEVELS[4].bits_per_step
 
 
 def test_period_leaves_room_for_buffers_that_are_sent_in_every_step(lora):

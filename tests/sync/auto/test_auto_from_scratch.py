@@ -14,7 +14,7 @@ from hypothesis import strategies as st
 from trainingkit.config.recipe import load_recipe
 from trainingkit.sync.auto.extra_steps import Pretraining
 from trainingkit.sync.auto.forecast import ComputeWindow
-from trainingkit.sync.auto.levels import INT2, PLAIN, START_CODEC, Level, all_levels
+from trainingkit.sync.auto.levels import INT2, PLAIN, START_CODEC, Level, adapt_levels, all_levels
 from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.auto.rule import choose_level
 
@@ -86,7 +86,7 @@ def simulate_ten_steps(mbit: float, auto: AutoSettings) -> Job:
 def test_exchange_overlap_with_a_small_gain_is_used_only_for_finetuning() -> None:
     scratch = AutoSettings(pretraining=Pretraining(2, uses_muon=False))
     assert simulate_ten_steps(6, replace(scratch, finetuning=True)).used[-1].hidden
-    assert not any(level.hidden or level.local_steps for level in simulate_ten_steps(6, scratch).used)
+    assert not any(level.hidden for level in simulate_ten_steps(6, scratch).used)
     assert simulate_ten_steps(10_000, scratch).used[-1] == Level(PLAIN)
 
 
@@ -114,7 +114,7 @@ def test_pretraining_takes_local_steps_if_it_cannot_hide_its_exchange() -> None:
 
 def test_batch_grows_when_hosts_arrive() -> None:
     two = simulate_ten_steps(4, LONG_RUN)
-    more = AutoSettings(pretraining=Pretraining(8, uses_muon=True, steps=1000))
+    more = replace(LONG_RUN, pretraining=Pretraining(8, uses_muon=True, steps=1000))
     eight = two.resume(ranks=8, compute_s=0.25, settings=more).run(10)
     assert eight.used[-1].accumulate > two.used[-1].accumulate
 
@@ -123,6 +123,11 @@ def test_batch_grows_when_hosts_arrive() -> None:
 def test_batch_stays_if_the_settings_rule_out_a_larger_one(setting: str) -> None:
     pretraining = load_recipe("quickstart", [setting]).describe_pretraining(2)
     assert {level.accumulate for level in simulate_ten_steps(0.5, AutoSettings(pretraining=pretraining)).used} == {1}
+
+
+def test_streaming_with_muon_costs_no_less_than_its_sync_rounds() -> None:
+    charges = [MUON.extra_steps(level, {}) for level in all_levels() if level.streams]
+    assert min(charges) == MUON.extra_steps(Level(START_CODEC, every=2, tau=1), {})
 
 
 def test_extra_steps_keep_growing_beyond_eight_ranks() -> None:
@@ -147,7 +152,7 @@ def test_only_recipes_with_known_random_weights_count_as_pretraining() -> None:
 
 
 def test_long_delays_do_not_force_a_lossy_level() -> None:
-    loads = {each: replace(load_of(each, SHAPES, 8), ddp_trips=14) for each in all_levels()}
+    loads = {each: replace(load_of(each, SHAPES, 8), ddp_trips=14) for each in adapt_levels(all_levels(), 8)}
     link, run = replace(link_of(8), latency_s=0.1), Pretraining(8, uses_muon=False, steps=40)
     choice = choose_level(loads, link, ComputeWindow(0.4, 0.05, 1.0), trial_s=0.0, pretraining=run)
     assert choice.level.lookahead == "none" and choice.extra_steps == 0

@@ -19,7 +19,7 @@ from trainingkit.sync.auto.levels import PLAIN, START_CODEC, Level, is_watched, 
 from trainingkit.sync.auto.observations import RECHECK_STEPS
 from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.auto.quality_floor import FIRST_RETRY_STEPS
-from trainingkit.sync.loop_contract import COMPRESS, RECIPE
+from trainingkit.sync.loop_contract import COMPRESS, LAUNCH, RECIPE, TRAINER_SCRIPT, LoopContract
 
 
 def find_level_change_steps(job: Job) -> list[int]:
@@ -71,7 +71,7 @@ def test_round_trips_to_a_hub_lower_the_probed_rate_only_if_training_waits() -> 
 
 
 def test_late_peers_do_not_lower_the_rate_of_a_steady_link() -> None:
-    job = run_on_homes()
+    job = run_on_homes(timed_share=0.15)
     job.late_s = 5.0
     job.run(900)
     assert job.policy.link == link_of(20)
@@ -80,22 +80,22 @@ def test_late_peers_do_not_lower_the_rate_of_a_steady_link() -> None:
 
 
 def test_level_returns_after_a_dip_that_small_messages_cannot_show_to_have_ended() -> None:
-    job = Job(0.6, SMOLLM2_LORA).run(20)
+    job = Job(0.18, SMOLLM2_LORA).run(20)
     usual = job.used[-1]
-    job.mbit = 0.1
+    job.mbit = 0.03
     assert job.run(20).used[-1].bits_per_step < usual.bits_per_step
 
-    job.mbit = 0.6
+    job.mbit = 0.18
     job.timed_share = 1 / 6  # The exchanges look as slow as before.
     assert job.run(30).used[-1] == usual
     assert job.policy.changes[-1].reason.startswith("the link has become faster")
 
 
 def test_resumed_run_finds_that_its_stored_rate_is_too_low() -> None:
-    job = Job(0.6, SMOLLM2_LORA).run(20)
+    job = Job(0.18, SMOLLM2_LORA).run(20)
     usual = job.used[-1]
-    job.mbit = 0.1
-    resumed = job.run(20).resume(mbit=0.6, timed_share=1 / 6)
+    job.mbit = 0.03
+    resumed = job.run(20).resume(mbit=0.18, timed_share=1 / 6)
     assert resumed.run(1).used[-1] == job.used[-1] != usual
     assert resumed.run(RECHECK_STEPS + 10).used[-1] == usual
 
@@ -167,6 +167,24 @@ def test_auto_backs_off_after_spurious_bandwidth_increases() -> None:
     assert 0 < len(find_level_change_steps(job)) < 20 and sum(level.codec == PLAIN for level in job.used) < 40
 
 
+def test_forecast_counts_fixed_work_that_only_every_fourth_step_has() -> None:
+    job = Job(10_000, update_s=(24.0, 0.0, 0.0, 0.0)).run(20)
+    assert parse_predicted_speedup(job) == pytest.approx((24 + 6) / (12 + 6), rel=0.05)
+
+
+@pytest.mark.parametrize("contract", [RECIPE, TRAINER_SCRIPT, LAUNCH])
+def test_two_hosts_apply_a_message_after_one_step_if_it_arrives_in_time(contract: LoopContract) -> None:
+    job = Job(0.3, SMOLLM2_LORA, contract=contract)
+    job.policy.review_loop(0, "")
+    assert job.run(40).used[-1].tau == 1
+
+
+def test_uneven_steps_and_a_third_host_each_lengthen_the_delay() -> None:
+    uneven = Job(0.08, SMOLLM2_LORA, unevenness=1.2)
+    three = Job(0.3, SMOLLM2_LORA).run(10).resume(ranks=3)
+    assert [job.run(100).used[-1].tau for job in (uneven, three)] == [3, 3]
+
+
 def test_unfreezing_parameters_reselects_the_compression_level() -> None:
     job = Job(100, SMOLLM2_LORA).run(10)
     job.shapes = DISTILGPT2
@@ -185,8 +203,8 @@ def test_gradients_are_never_sparse_and_a_lossy_level_says_so() -> None:
 
 
 def test_level_is_chosen_for_the_balanced_step_until_balancing_has_had_its_time() -> None:
-    job = Job(0.1, SMOLLM2_LORA, slowness=[1, 3], settings=AutoSettings(balances=True)).run(10)
-    assert job.used[-1] == Job(0.1, SMOLLM2_LORA, compute_s=18.0).run(10).used[-1]
+    job = Job(0.025, SMOLLM2_LORA, slowness=[1, 3], settings=AutoSettings(balances=True)).run(10)
+    assert job.used[-1] == Job(0.025, SMOLLM2_LORA, compute_s=18.0).run(10).used[-1]
     assert parse_predicted_speedup(job) == pytest.approx(4 / 3, rel=0.05)
     assert job.run(30).used[-1].bits_per_step > job.used[9].bits_per_step
     assert parse_predicted_speedup(job) < 2 / 3 + 0.02
@@ -199,7 +217,7 @@ def test_smallest_messages_are_taken_only_if_they_beat_one_host() -> None:
 
 
 def test_shorter_steps_shrink_the_message() -> None:
-    job = Job(0.3, SMOLLM2_LORA).run(20)
+    job = Job(0.06, SMOLLM2_LORA).run(20)
     job.compute_s /= 2
     assert job.run(20).used[-1].bits_per_step < job.used[19].bits_per_step
     assert job.policy.changes[-1].reason.startswith("the compute time has changed")

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import random
 from dataclasses import replace
 from typing import Any
 
@@ -12,8 +13,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from trainingkit.exchange.timing import Transfer
-from trainingkit.sync.auto.forecast import ComputeWindow, Link
-from trainingkit.sync.auto.levels import INT2, PLAIN, START_CODEC, Level, all_levels, stream_level
+from trainingkit.sync.auto.forecast import ComputeWindow, ExchangeLoad, Link, forecast_level
+from trainingkit.sync.auto.levels import INT2, PLAIN, START_CODEC, Level, adapt_levels, all_levels, stream_level
 from trainingkit.sync.auto.measurement import fit_link
 from trainingkit.sync.auto.rule import Choice, choose_level, is_accurate
 
@@ -31,8 +32,9 @@ def choose(
     shapes: Shapes, ranks: int, mbit: float, compute_s: float = 12.0, max_every: int | None = None, **options: Any
 ) -> Choice:
     """Return the compression level choice for a model's shapes, a world size and a bandwidth."""
-    loads = {level: load_of(level, shapes, ranks) for level in all_levels(max_every)}
-    options = {"trial_s": 0.01 * compute_s, **options}
+    levels = dict.fromkeys(level.base for level in adapt_levels(all_levels(max_every), ranks))
+    loads = {level: load_of(level, shapes, ranks) for level in levels}
+    options = {"trial_s": 0.01 * compute_s, "replicas": ranks, **options}
     return choose_level(loads, link_of(mbit), ComputeWindow(compute_s, 0.15 * compute_s, 1.0), **options)
 
 
@@ -115,9 +117,38 @@ def test_auto_avoids_exchange_overlap_if_the_extra_optimizer_step_is_slow() -> N
 
 
 def test_lora_streams_and_takes_int2_only_without_local_steps() -> None:
-    assert choose(SMOLLM2_LORA, 2, 0.6).level.setting == "stream(4, tau=3, keep=0.5)|all|int4(block=64)"
+    assert choose(SMOLLM2_LORA, 2, 0.6).level.setting.startswith("stream(4, keep=0.5)|topk(density=0.125,")
     assert choose(SMOLLM2_LORA, 2, 0.6, max_every=2).level == stream_level(2)
     assert choose(SMOLLM2_LORA, 2, 0.6, max_every=1).level == Level(INT2, normalise=True, hidden=True)
+
+
+def test_latency_beyond_a_step_needs_the_long_delay() -> None:
+    loads = {level: load_of(level, SMOLLM2_LORA, 2) for level in all_levels()}
+    window = ComputeWindow(12.0, 1.8, 1.0)
+    rate = link_of(0.3).bytes_per_s
+    assert [choose_level(loads, Link(rate, latency_s), window).level.tau for latency_s in (0.1, 15.0)] == [1, 3]
+
+
+def simulate_wait_s(delay: int, deviation: float, transfer_s: float, steps: int = 20_000) -> float:
+    """Return the mean wait of two ranks whose steps take about a second, and end once the other's message is there."""
+    rng = random.Random(0)
+    ends = [(0.0, 0.0)] * delay
+    busy_s = 0.0
+    for _ in range(steps):
+        seconds = [rng.gauss(1.0, deviation) for _ in range(2)]
+        busy_s += seconds[0]
+        ends.append(tuple(max(ends[-1][rank] + seconds[rank], ends[-delay][1 - rank] + transfer_s) for rank in (0, 1)))
+    return (ends[-1][0] - busy_s) / steps
+
+
+@pytest.mark.parametrize("deviation", [0.15, 0.3])
+def test_forecast_of_a_short_delay_with_uneven_steps_matches_a_simulation(deviation: float) -> None:
+    transfer_s = 0.6
+    window = ComputeWindow(1.0, 0.0, 0.0, spread_s=2**0.5 * deviation)
+    load = ExchangeLoad((4 * transfer_s,), 1, 0.0, every=4, lag=1)
+    predicted = forecast_level(stream_level(4), window, Link(1.0), load, 0.0)
+    simulated_s = simulate_wait_s(1, deviation, transfer_s) - simulate_wait_s(3, deviation, transfer_s)
+    assert predicted.exposed_s == pytest.approx(simulated_s, abs=0.015)
 
 
 def test_requesting_local_steps_lowers_the_speedup_threshold() -> None:
@@ -129,7 +160,7 @@ def test_requesting_local_steps_lowers_the_speedup_threshold() -> None:
 
 def test_every_level_wins_somewhere() -> None:
     rates = [10 ** (exponent / 10) for exponent in range(-15, 40)]
-    cases = itertools.product((DISTILGPT2, SMOLLM2_LORA), [2], rates, (12.0, 60.0), (1, None))
+    cases = itertools.product((DISTILGPT2, SMOLLM2_LORA), [2, 4], rates, (12.0, 60.0), (1, None))
     assert {choose(*case).level.synchronous for case in cases} == set(all_levels())
 
 

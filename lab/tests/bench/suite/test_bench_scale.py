@@ -10,6 +10,8 @@ import torch
 
 from ranks.cli import run_cli
 from trainingkit.core.errors import ConfigError
+from trainingkit.sync.auto.extra_steps import typical_extra_steps
+from trainingkit.sync.auto.levels import LOCAL_STEP_LEVELS
 from trainingkit_lab.bench.result import read, write
 from trainingkit_lab.bench.suite.scale.job import MESSAGE_BYTES, WEAK_HOSTS, Job
 from trainingkit_lab.bench.suite.scale.pace_jobs import Row
@@ -79,13 +81,17 @@ def test_losses_are_compared_with_one_host_and_the_victim_must_be_an_owner() -> 
 
 
 def test_homes_count_extra_steps_and_are_compared_with_fewer_hosts_on_the_same_route() -> None:
-    def homes(route: str, hosts: int, pace: float, extra_steps: float, **more: Any) -> dict[str, Any]:
-        return {"route": route, "hosts": hosts, "pace": pace, "extra_steps": extra_steps, "advised": 3.3, **more}
+    level = LOCAL_STEP_LEVELS[3]
+
+    def homes(route: str, hosts: int, gain: float, **more: Any) -> dict[str, Any]:
+        pace = gain * (1 + typical_extra_steps(level, hosts))
+        run = {"route": route, "hosts": hosts, "members": hosts, "level": str(level)}
+        return {**run, "pace": pace, "advised": 3.3, **more}
 
     stages = {
-        "eight": homes("hub", 8, 4.5, 0.5),
-        "four": homes("hub", 4, 3.85, 0.1, silent_lost_s=2.5, silent_members=3, slow_lost_s=1.0, slow_members=2),
-        "relayed": homes("relay", 2, 2.0, 0.0),
+        "eight": homes("hub", 8, 3.0),
+        "four": homes("hub", 4, 3.5, silent_lost_s=2.5, silent_members=3, slow_lost_s=1.0, slow_members=2),
+        "relayed": homes("relay", 2, 2.0),
     }
     expected = {
         "of_fewer_hosts@eight": 3 / 3.5,

@@ -32,7 +32,7 @@ def test_streaming_has_ended_if_gradients_agree_again(norms, step):
 @pytest.mark.parametrize(
     ("hosts", "expected"),
     [
-        (2, "stream(4, tau=3, keep=0.5)|topk(density=0.125,"),
+        (2, "stream(4, keep=0.5)|topk(density=0.125,"),
         (4, "stream(4, tau=3, keep=0.5, reply=0.125)|topk(density=0.03125,"),
         (8, "stream(4, tau=3, keep=0.5, reply=0.125, scale_mean=true)|topk(density=0.03125,"),
     ],

@@ -2,7 +2,7 @@
 
 decision          Chooses the hosts, their shares and a level. The fastest host alone is always a candidate.
 rule              Chooses a level. It is a pure function of the `forecast` of each level's step time.
-extra_steps       Estimates the additional steps that each level costs.
+extra_steps       Estimates the additional steps that each level costs. `measured_steps` is its generated table.
 quality_floor     Measures the error of low ranks and long periods, and excludes them while it is large.
 auto_policy       Decides when to apply the rule. `estimates` gives it the costs to assume before the first step.
 policy_state      Holds the state of that policy, and reads the stored states of all releases.

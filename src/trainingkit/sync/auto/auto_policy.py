@@ -66,6 +66,8 @@ CHANGE_FACTOR = 2.0
 """The factor by which two probes, or the bytes of two gradients, must differ for a new decision."""
 COMPUTE_FACTOR = 1.25
 """The same for the compute time."""
+SPREAD_TOLERANCE = 0.25
+"""The fraction of a step by which the spread between the ranks' steps must change for a new decision."""
 BALANCING_STEPS = 2 * RECENT_STEPS
 """For this many steps, decisions assume the shares that load balancing aims at. Later they use the measured ones."""
 GAIN_TOLERANCE = 0.1
@@ -205,6 +207,10 @@ class AutoPolicy(Policy):
         """Exchange gradients from the end of the next step on. All ranks must call this."""
         self._review.pending_refusal = reason
 
+    def add_update_time(self, seconds: float) -> None:
+        """Record the part of this rank's last step that one host would need too, whatever its share of the batch."""
+        self._observed.updates.add(seconds)
+
     def at(self, step: int) -> Level:
         """Return the level of the zero-based `step`. After a change, all ranks compile the new level here."""
         if self._unprepared is not None:
@@ -226,7 +232,8 @@ class AutoPolicy(Policy):
         self._observed.has_skipped_step |= not measurement.committed
         if not self.gathers_timings(step):
             return
-        measurement = replace(measurement, committed=float(not self._observed.has_skipped_step))
+        committed = float(not self._observed.has_skipped_step)
+        measurement = replace(measurement, committed=committed, update_s=self._observed.updates.mean_s())
         self._observed.has_skipped_step = False
         if self._traffic is not None:
             measurement = self._traffic.combine(measurement)
@@ -261,13 +268,9 @@ class AutoPolicy(Policy):
         limits = {} if self._state.limits_lifted else self._limits()
         local_steps = local_steps and settings.may_take_local_steps and not self._state.no_local_steps
         max_every = settings.max_every if local_steps else 1
-        levels = all_levels(
-            max_every,
-            embeddings=self.embeddings,
-            saves_shared_weights=not self._contract.shares_between_steps,
-            is_lockstep=self._contract.agrees_every_step,
-        )
-        levels = adapt_levels(levels, self._network.replicas)
+        saves_shared_weights = not self._contract.shares_between_steps
+        levels = all_levels(max_every, embeddings=self.embeddings, saves_shared_weights=saves_shared_weights)
+        levels = adapt_levels(levels, self._network.replicas, is_lockstep=self._contract.agrees_every_step)
         levels = [level for level in levels if level in self.levels and self._state.floor.allows(level)]
         return [level for level in levels if within_limits(level, **limits)]
 
@@ -451,12 +454,23 @@ class AutoPolicy(Policy):
             self._state.limits_lifted = True
             return f"the compression limits have expired after {STABLE_STEPS} stable steps"
         if self._network.link is not None and self._observed.history.steps % RECENT_STEPS < self._steps_per_measurement:
-            compute_s = self._expected_window().compute_s
-            if _differ_significantly(compute_s, self._assumed.window.compute_s, COMPUTE_FACTOR):
-                return "the compute time has changed"
-            blocked_s = self._assumed.blocked_s
-            if abs(self._observed.history.blocked_s() - blocked_s) > GAIN_TOLERANCE * (compute_s + blocked_s):
-                return "the time in the script's own collectives has changed"
+            return self._detect_timing_change()
+        return ""
+
+    def _detect_timing_change(self) -> str:
+        """Return which of a step's times no longer matches the last decision, or ""."""
+        history = self._observed.history
+        assumed = self._assumed
+        window = self._expected_window()
+        compute_s = window.compute_s
+        if _differ_significantly(compute_s, assumed.window.compute_s, COMPUTE_FACTOR):
+            return "the compute time has changed"
+        if abs(window.spread_s - assumed.window.spread_s) > SPREAD_TOLERANCE * compute_s:
+            return "the spread between the hosts' steps has changed"
+        if abs(history.update_s() - assumed.update_s) > GAIN_TOLERANCE * (compute_s + assumed.update_s):
+            return "the time of the update has changed"
+        if abs(history.blocked_s() - assumed.blocked_s) > GAIN_TOLERANCE * (compute_s + assumed.blocked_s):
+            return "the time in the script's own collectives has changed"
         return ""
 
     def _probe_rate(self, link: Link) -> float:
@@ -473,6 +487,8 @@ class AutoPolicy(Policy):
     def _expected_window(self) -> ComputeWindow:
         """Return the measured compute times, or the shorter ones that load balancing is about to reach."""
         window = self._observed.history.window()
+        if self._contract.agrees_every_step:  # Its ranks wait for each other at every level.
+            window = replace(window, spread_s=0.0)
         if not self._settings.balances or self._observed.history.steps >= BALANCING_STEPS:
             return window
         speed = math.fsum(1.0 / batch_s for batch_s in self._observed.history.batch_seconds(self._network.hosts))
@@ -486,10 +502,12 @@ class AutoPolicy(Policy):
         return Job(
             lambda _ranks: loads,
             update_s=self._costs.trial_s,
+            fixed_s=max(0.0, self._assumed.update_s - self._costs.trial_s),
             imbalance=window.compute_s * math.fsum(1.0 / batch_s for batch_s in self._hosts),
             can_hide=self._costs.can_hide,
             overlap=window.hide_s / window.compute_s,
             shared=window.shared,
+            spread=window.spread_s / window.compute_s,
             finetuning=self._costs.finetuning,
             pretraining=pretraining,
             prefers_local_steps=self._settings.max_every is not None,
@@ -552,6 +570,7 @@ class AutoPolicy(Policy):
             share * batch_s for batch_s in self._observed.history.batch_seconds(self._network.hosts)
         ]
         self._assumed.blocked_s = self._observed.history.blocked_s()
+        self._assumed.update_s = self._observed.history.update_s()
         current = self.level
         decision = self._forecast(self.link)
         # Local steps that cannot be changed later must not rest on the first step.

@@ -43,11 +43,13 @@ class Job:
             level, mildest first.
         samples: The global batch. If it is None, the hosts' times refer to a whole batch, which divides freely.
         update_s: The seconds of a step that do not depend on the share, such as the optimizer's.
+        fixed_s: Further such seconds, which a trial step does not repeat, such as those that quantize frozen weights.
         shares: Each host's part of the batch, if load balancing cannot change it.
         imbalance: The measured compute time of a step, divided by the one that these shares would give.
         can_hide: Whether the loop can hide its exchange.
         overlap: The fraction of the compute time during which buckets become ready.
         shared: See `ComputeWindow`.
+        spread: `ComputeWindow.spread_s` as a fraction of the compute time.
         finetuning, pretraining, prefers_local_steps: See `choose_level`.
         blocked_s: The seconds of a step in the script's own collectives, which one host alone would not need.
         plan: Returns how the job exchanges compressed messages on a topology.
@@ -57,11 +59,13 @@ class Job:
     loads: Callable[[int], Mapping[Level, ExchangeLoad]]
     samples: int | None = None
     update_s: float = 0.0
+    fixed_s: float = 0.0
     shares: Sequence[float] | None = None
     imbalance: float = 1.0
     can_hide: bool = False
     overlap: float = ASSUMED_OVERLAP
     shared: float = 1.0
+    spread: float = 0.0
     finetuning: bool = False
     pretraining: Pretraining | None = None
     prefers_local_steps: bool = False
@@ -203,7 +207,7 @@ def _forecast_subset(
     part = replace(job, shares=job.shares and [job.shares[host] for host in kept])
     times = [batch * hosts[host] for host in kept]
     forecast = forecast_hosts(part, times, links, ranks=sum(ranks[host] for host in kept))
-    alone_s = (job.samples or 1) * min(hosts) + job.update_s
+    alone_s = (job.samples or 1) * min(hosts) + job.update_s + job.fixed_s
     return replace(forecast, hosts=kept, step_s=forecast.step_s / batch, alone_s=alone_s)
 
 
@@ -231,7 +235,7 @@ def forecast_hosts(
         choice = choose_level(
             loads,
             slowest_link(links),
-            ComputeWindow(compute_s, job.overlap * compute_s, job.shared),
+            ComputeWindow(compute_s, job.overlap * compute_s, job.shared, spread_s=job.spread * compute_s),
             trial_s=job.update_s if job.can_hide else None,
             prefers_local_steps=job.prefers_local_steps,
             current=current,
@@ -239,10 +243,11 @@ def forecast_hosts(
             pretraining=job.pretraining and replace(job.pretraining, ranks=ranks),
             replicas=ranks,
         )
-    step_s = choice.step_s + job.update_s / choice.level.accumulate
+    step_s = choice.step_s + job.update_s / choice.level.accumulate + job.fixed_s
     if len(hosts) > 1:
         step_s += job.blocked_s
-    return Decision(tuple(range(len(hosts))), shares, choice, step_s, samples * min(hosts) + job.update_s)
+    alone_s = samples * min(hosts) + job.update_s + job.fixed_s
+    return Decision(tuple(range(len(hosts))), shares, choice, step_s, alone_s)
 
 
 def find_remedy(job: Job, hosts: Sequence[float], links: Links, *, ranks: int | None = None) -> str:

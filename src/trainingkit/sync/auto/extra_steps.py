@@ -1,66 +1,32 @@
 """Estimate how many more steps a compression level needs to reach the same loss.
 
 `Pretraining` covers recipes that are known to start from random weights, and `typical_extra_steps` all other jobs.
-The constants are rough fits to short runs of small models (docs/benchmarks/quality.md).
+
+Streaming is charged what `measured_steps` lists. Between two measured sizes of the messages, the charge is
+interpolated. Every other case follows one rule: the extra steps of the nearest measured case grow with the square root
+of the compression, and with that of the number of replicas. More bits than were measured earn no credit.
+
+The other levels have no such table. Their constants are rough fits to short runs of small models.
 Only sums, products and square roots are used, so that all ranks get the same bits.
 """
 
 from __future__ import annotations
 
+import bisect
 import functools
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass
-from typing import NamedTuple
+from itertools import accumulate
 
 from trainingkit.sync.auto.forecast import DRAINED_SHARE, ExchangeLoad
-from trainingkit.sync.auto.levels import (
-    MAX_EVERY,
-    MIN_ACCURATE_RANK,
-    MIN_REPLICAS_FOR_REPLIES,
-    MIN_REPLICAS_FOR_SCALING,
-    START_CODEC,
-    Level,
-)
+from trainingkit.sync.auto.levels import MAX_EVERY, MIN_ACCURATE_RANK, START_CODEC, Level
+from trainingkit.sync.auto.measured_steps import MEASURED_STEPS
 
-
-class StreamingCost(NamedTuple):
-    """The extra steps of streaming with at least `bits` per value and step.
-
-    Attributes:
-        median, worst: Those of the median and the worst task on two replicas.
-        crowding: With replies of this size, N > 4 replicas need 1 + crowding x (sqrt(N) / 2 - 1) times the steps.
-        min_penalty: The fraction of steps that such replies add on four or more replicas. Three replicas add half.
-    """
-
-    bits: float
-    median: float
-    worst: float
-    crowding: float
-    min_penalty: float = 0.0
-
-
-STREAMING_COSTS = (
-    StreamingCost(1.0, 0.05, 0.26, 0.4),
-    StreamingCost(0.5, 0.07, 0.30, 0.4),
-    StreamingCost(0.2, 0.12, 0.34, 0.4),
-    StreamingCost(0.12, 0.16, 0.345, 0.8),
-    StreamingCost(0.07, 0.20, 0.35, 1.45, min_penalty=0.15),
-    StreamingCost(0.06, 0.23, 0.40, 1.45, min_penalty=0.15),
-    StreamingCost(0.0, 0.35, 0.60, 1.45, min_penalty=0.15),
-)
-"""`trainingkit bench streaming` has measured the rows for 0.2 and 0.07 bits. The others are estimated from them.
-
-Crowding is a rough fit to simulations of small tasks on 8 and 16 replicas. It follows their mean for replies of 0.2
-bits and more. It follows the worst task for the sparsest replies, with which the tasks differ most.
-The minimum penalty follows LoRA on chats, on four real ranks.
-"""
-UNSCALED_CROWDING = 0.7
-"""The lowest crowding of a level that does not scale its mean."""
 REPLY_WEIGHT = 2 / 3
-"""The share of a level's cost that depends on the size of its replies, and not on that of its uploads."""
-SHORT_DELAY_SAVING = 0.04
-"""The table is for a delay of three steps. A delay of one step saves the median task this much."""
+"""The share of a level's sparsity that its replies determine. With it, sparser levels measure more extra steps."""
+MIN_EXTRA_STEPS = 0.01
+"""A measurement counts as at least this, since a lower one is within the noise of three seeds."""
 LOW_RANK = 0.05
 """The typical cost of a rank below `MIN_ACCURATE_RANK` is this, times the ratio of the two ranks."""
 PER_HALVING, PER_SPARSE_HALVING = 0.2, 0.35
@@ -101,7 +67,7 @@ def typical_extra_steps(level: Level, replicas: int = 2) -> float:
     if level.low_rank:
         return LOW_RANK * MIN_ACCURATE_RANK / level.rank if level.rank < MIN_ACCURATE_RANK else 0.0
     if level.streams:
-        return _streaming_extra_steps(level, replicas)
+        return _streaming_extra_steps(level, replicas, from_scratch=False)
     compression = max(1.0, level.ratio / Level(START_CODEC).ratio)
     is_sparse_gradient = level.density < 1.0 and not level.local_steps
     return (PER_SPARSE_HALVING if is_sparse_gradient else PER_HALVING) * _log2(level.every * compression)
@@ -135,8 +101,12 @@ class Pretraining:
 
     def extra_steps(self, level: Level, loads: Mapping[Level, ExchangeLoad]) -> float:
         """Return the additional steps as a fraction of plain DDP's. `loads` holds the synchronous levels' traffic."""
-        if level.streams:  # It is charged like the worst task. Four ranks lose over twice as much as two.
-            return max(1, self.ranks - 1) * _streaming_cost(level.bits_per_step).worst
+        if level.streams:
+            measured = _streaming_extra_steps(level, self.ranks, from_scratch=True)
+            if not self.uses_muon:
+                return measured
+            # Streaming has not been measured with Muon, which is therefore charged no less than for whole sync rounds.
+            return max(measured, self.extra_steps(Level(START_CODEC, every=2, tau=1), loads))
         staleness = 0.0
         if level.is_stale:
             staleness = self._hiding_cost(level)
@@ -170,24 +140,49 @@ class Pretraining:
         return loads[int4].sent_bytes / own.sent_bytes * self.ranks / 2  # Factors are gathered instead of reduced.
 
 
-def _streaming_extra_steps(level: Level, replicas: int) -> float:
-    reply = _streaming_cost(level.bits_per_step * level.reply_size)
-    extra_steps = _streaming_cost(level.bits_per_step).median
-    if replicas >= MIN_REPLICAS_FOR_REPLIES:
-        extra_steps += REPLY_WEIGHT * (reply.median - extra_steps)
-    if level.keep and level.tau == 1:
-        extra_steps -= SHORT_DELAY_SAVING
-    penalty = reply.min_penalty * min(1.0, (replicas - 2) / 2)
-    if replicas >= MIN_REPLICAS_FOR_SCALING:
-        crowding = reply.crowding if level.scale_mean else max(reply.crowding, UNSCALED_CROWDING)
-        penalty = max(penalty, crowding * (math.sqrt(replicas) / 2 - 1.0))
-    if penalty <= 0.0:
+@functools.cache
+def _streaming_extra_steps(level: Level, replicas: int, *, from_scratch: bool) -> float:
+    """Return the extra steps of a streamed level, by the rule in the module's docstring."""
+    curves = _list_curves(has_short_delay=level.tau <= 1, from_scratch=from_scratch)
+    sparsity = _find_sparsity(level.bits_per_step, level.bits_per_step * level.reply_size)
+    nearest = min(curves, key=lambda count: max(count / replicas, replicas / count))
+    if level.keep:  # Without `keep`, more bits mean a shorter period, and so fresher shared weights.
+        sparsity = max(sparsity, min(curves[nearest]))
+    extra_steps = _interpolate(curves[nearest], sparsity) * math.sqrt(replicas / nearest)
+    if replicas == 2:
         return extra_steps
-    return (1.0 + extra_steps) * (1.0 + penalty) - 1.0
+    # Only easy tasks were measured on more replicas, and those must not look cheaper than two.
+    return max(extra_steps, min(curves[2].values()))
 
 
-def _streaming_cost(bits: float) -> StreamingCost:
-    return next(cost for cost in STREAMING_COSTS if bits >= cost.bits)
+def _list_curves(*, has_short_delay: bool, from_scratch: bool) -> dict[int, dict[float, float]]:
+    """Return the measured extra steps of such jobs, by the number of replicas and the sparsity."""
+    curves: dict[int, dict[float, float]] = {}
+    for row in MEASURED_STEPS:
+        extra_steps = row.from_scratch if from_scratch else row.median
+        if (row.delay == 1) == has_short_delay and extra_steps is not None:
+            curve = curves.setdefault(row.replicas, {})
+            curve[_find_sparsity(row.bits, row.reply_bits)] = max(MIN_EXTRA_STEPS, extra_steps)
+    return curves
+
+
+def _find_sparsity(bits: float, reply_bits: float) -> float:
+    """Return the square root of the values per bit, averaged over uploads and replies."""
+    return (1.0 - REPLY_WEIGHT) / math.sqrt(bits) + REPLY_WEIGHT / math.sqrt(reply_bits)
+
+
+def _interpolate(curve: Mapping[float, float], sparsity: float) -> float:
+    """Return a curve's extra steps at this sparsity. Beyond its ends, they are proportional to the sparsity."""
+    measured = sorted(curve)
+    # If fewer bits have measured fewer steps, that was noise.
+    steps = list(accumulate((curve[point] for point in measured), max))
+    if sparsity >= measured[-1]:
+        return steps[-1] * sparsity / measured[-1]
+    upper = bisect.bisect_right(measured, sparsity)
+    if upper == 0:
+        return steps[0] * sparsity / measured[0]
+    share = (sparsity - measured[upper - 1]) / (measured[upper] - measured[upper - 1])
+    return steps[upper - 1] + share * (steps[upper] - steps[upper - 1])
 
 
 def _log2(value: float) -> float:

@@ -23,7 +23,14 @@ With local steps, a round overlaps with `lag` steps, and its cost is spread over
 Streaming sends one H-th of a round in each step, and has `lag` steps for it:
 
     link      = stretch x sent / rate / H + buffers / rate
-    exposed   = max(0, max(link, (trips x latency + link + code / H) / lag) - FIT_SHARE x spent)
+    fragment  = trips x latency + link + code / H
+    exposed   = max(0, max(link, fragment / lag) - FIT_SHARE x spent) + uneven
+
+If their steps are unequal, the lead of one rank over another is a random walk. A rank waits whenever its lead exceeds
+the slack that the delay leaves. Other levels are not charged for that, so only the excess over `LONG_DELAY` counts:
+
+    wait(lag) = spread x spread / 4 / (max(0, lag x spent - fragment) + OVERSHOOT x spread)
+    uneven    = wait(lag) - wait(LONG_DELAY)
 
 `window` runs from the start of forward to the last gradient, and `hide` from the first bucket to the last. The stolen
 time lengthens both. `shared` is 1 in a run, where the codec competes with training for the CPU or the GPU.
@@ -37,7 +44,7 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, replace
 
-from trainingkit.sync.auto.levels import Level
+from trainingkit.sync.auto.levels import LONG_DELAY, Level
 
 ASSUMED_OVERLAP = 0.15
 """The assumed fraction of a step during which buckets become ready, until a synchronous exchange has measured it."""
@@ -45,6 +52,8 @@ FIT_SHARE = 0.9
 """The fraction of a mean step that a hidden exchange can count on, since some batches are shorter."""
 DRAINED_SHARE = 0.1
 """The assumed fraction of hidden exchanges that are exposed: the last, and those before snapshots or evaluations."""
+OVERSHOOT = 0.58
+"""A random walk with normal steps acts like a continuous one whose limits are this many deviations further away."""
 CPU_ROUND_S_PER_ELEMENT = 5e-9
 GPU_ROUND_S_PER_ELEMENT = 1e-9
 GPU_ROUND_LAUNCHES_S = 0.04
@@ -127,6 +136,7 @@ class ComputeWindow:
         shared: Fraction of codec time that delays training, from 0 to 1.
         drained: Fraction of hidden exchanges that are exposed, if every step has one.
         fit_share: See `FIT_SHARE`.
+        spread_s: The standard deviation of the difference between two ranks' compute times in one step.
     """
 
     compute_s: float
@@ -134,10 +144,13 @@ class ComputeWindow:
     shared: float
     drained: float = DRAINED_SHARE
     fit_share: float = FIT_SHARE
+    spread_s: float = 0.0
 
     def scaled(self, factor: float) -> ComputeWindow:
         """Return the times of a step that computes `factor` times as long."""
-        return replace(self, compute_s=factor * self.compute_s, hide_s=factor * self.hide_s)
+        return replace(
+            self, compute_s=factor * self.compute_s, hide_s=factor * self.hide_s, spread_s=factor * self.spread_s
+        )
 
 
 @dataclass(frozen=True)
@@ -217,7 +230,15 @@ def _forecast_streaming(window: ComputeWindow, link: Link, load: ExchangeLoad) -
     fragment_s = load.trips * link.latency_s + link_s + load.code_s / load.every
     needed_s = max(link_s, fragment_s / max(1, load.lag))
     exposed_s = max(0.0, needed_s - window.fit_share * spent_s)
+    if window.spread_s > 0 and load.lag < LONG_DELAY:
+        exposed_s += _uneven_s(window.spread_s, load.lag * spent_s - fragment_s)
+        exposed_s -= _uneven_s(window.spread_s, LONG_DELAY * spent_s - fragment_s)
     return Forecast(spent_s + exposed_s, exposed_s)
+
+
+def _uneven_s(spread_s: float, slack_s: float) -> float:
+    """Return the mean wait per step of two ranks, one of which may be `slack_s` ahead of the other."""
+    return spread_s * spread_s / 4 / (max(0.0, slack_s) + OVERSHOOT * spread_s)
 
 
 def _forecast_local_steps(window: ComputeWindow, link: Link, load: ExchangeLoad) -> Forecast:

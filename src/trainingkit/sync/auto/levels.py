@@ -38,6 +38,8 @@ START_CODEC = "all|int4(block=64)"
 SAMPLE_SIDE = 1024
 MAX_EVERY = 32
 """The default limit on local steps."""
+LONG_DELAY = 3
+"""The steps after which a streamed message is applied, unless one step suffices."""
 MIN_ACCURATE_RANK = 48
 """The lowest rank that kept 99% of the loss improvement in docs/benchmarks/quality.md."""
 
@@ -160,10 +162,10 @@ class Level:
         """The number of steps after which the traffic repeats."""
         return 1 if self.streams else self.period
 
-    @property
+    @cached_property
     def steps_per_measurement(self) -> int:
         """The steps between two exchanges of the ranks' timings. More frequent ones would keep the ranks in step."""
-        return max(1, self.tau) if self.streams else 1
+        return parse_every(str(self)).every.message_lag if self.streams else 1
 
     @property
     def bits_per_step(self) -> float:
@@ -251,7 +253,7 @@ def stream_level(period: int) -> Level:
 
 def delayed_level(codec: str, period: int = 4) -> Level:
     """Return the level that applies a fragment three steps later, and keeps half of the unsent progress."""
-    return Level(codec, every=period, tau=3, streams=True, keep=0.5)
+    return Level(codec, every=period, tau=LONG_DELAY, streams=True, keep=0.5)
 
 
 def _largest_values(one_in: int) -> str:
@@ -282,8 +284,11 @@ LOCAL_STEP_LEVELS = (
     delayed_level(_largest_values(16), period=8),
 )
 """From 1.06 down to 0.063 bits per value and step. The longer period halves the codec's time."""
-SHORT_DELAY_LEVELS = tuple(replace(level, tau=1) for level in LOCAL_STEP_LEVELS)
-"""The same messages, applied in the next step. They learn more at high rates, but do not absorb unequal steps."""
+SHORT_DELAY_LEVELS = tuple(replace(level, tau=1) for level in LOCAL_STEP_LEVELS if level.density < 1.0)
+"""The sparse messages, applied in the next step. They need fewer steps, but hide less latency and unequal steps.
+
+With this delay, dense messages saved no steps (docs/benchmarks/quality.md).
+"""
 
 WHOLE_ROUND_LEVELS = (Level(START_CODEC, every=2, tau=1), Level(START_CODEC, every=4, tau=1))
 """The local steps of a run whose embeddings must stay in bf16, since `stream` compresses every parameter."""
@@ -304,20 +309,15 @@ Each recorded message names its own codec, so a new level needs no entry.
 
 
 def all_levels(
-    max_every: int | None = None,
-    *,
-    embeddings: bool = True,
-    saves_shared_weights: bool = False,
-    is_lockstep: bool = False,
+    max_every: int | None = None, *, embeddings: bool = True, saves_shared_weights: bool = False
 ) -> tuple[Level, ...]:
     """Return the levels of "auto" with a period of at most `max_every`, least lossy first.
 
     Args:
         embeddings: Whether embeddings and the output head may be compressed.
         saves_shared_weights: Whether the loop saves the shared weights, which would lack the progress that ranks keep.
-        is_lockstep: Whether the loop keeps the ranks within one step of each other, whatever the level.
     """
-    local_steps = (*SHORT_DELAY_LEVELS, *LOCAL_STEP_LEVELS) if is_lockstep else LOCAL_STEP_LEVELS
+    local_steps = (*SHORT_DELAY_LEVELS, *LOCAL_STEP_LEVELS)
     if not embeddings:
         local_steps = WHOLE_ROUND_LEVELS
     elif saves_shared_weights or (max_every or MAX_EVERY) < LOCAL_STEP_LEVELS[0].every:
@@ -325,15 +325,21 @@ def all_levels(
     return tuple(level for level in (*LEVELS, *local_steps) if level.every <= (max_every or MAX_EVERY))
 
 
-def adapt_levels(levels: Iterable[Level], replicas: int) -> tuple[Level, ...]:
+def adapt_levels(levels: Iterable[Level], replicas: int, *, is_lockstep: bool = False) -> tuple[Level, ...]:
     """Return the forms that the levels of "auto" take with this many replicas, least lossy first.
 
     Three replicas may reply more densely than they upload, and five also scale the mean.
+
+    Args:
+        is_lockstep: Whether the loop keeps the ranks within one step of each other, whatever the level.
     """
     adapted: list[Level] = []
     for level in dict.fromkeys(each.base for each in levels):
         if not level.keep or replicas < MIN_REPLICAS_FOR_REPLIES:
             adapted.append(level)
+            continue
+        # Three hosts may go ahead without a late one, but only if the delay leaves time for a deadline.
+        if level.tau == 1 and not is_lockstep:
             continue
         scaled = replace(level, scale_mean=replicas >= MIN_REPLICAS_FOR_SCALING)
         adapted += [replace(scaled, reply=density) for density in REPLY_DENSITIES if density > level.density]
@@ -343,9 +349,10 @@ def adapt_levels(levels: Iterable[Level], replicas: int) -> tuple[Level, ...]:
 
 def possible_levels(max_every: int | None = None) -> tuple[Level, ...]:
     """Return the levels with a period of at most `max_every` that "auto" may choose in any loop and on any hosts."""
-    offered = all_levels(is_lockstep=True)
-    adapted = (*adapt_levels(offered, MIN_REPLICAS_FOR_REPLIES), *adapt_levels(offered, MIN_REPLICAS_FOR_SCALING))
-    levels = dict.fromkeys((*offered, *adapted, *DENSE_STREAM_LEVELS, *WHOLE_ROUND_LEVELS))
+    offered = all_levels()
+    replying = adapt_levels(offered, MIN_REPLICAS_FOR_REPLIES, is_lockstep=True)
+    scaling = adapt_levels(offered, MIN_REPLICAS_FOR_SCALING, is_lockstep=True)
+    levels = dict.fromkeys((*offered, *replying, *scaling, *DENSE_STREAM_LEVELS, *WHOLE_ROUND_LEVELS))
     return tuple(level for level in levels if level.every <= (max_every or MAX_EVERY))
 
 

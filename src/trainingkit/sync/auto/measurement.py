@@ -59,6 +59,7 @@ class Measurement:
         committed: 1.0 if the step was applied.
         error: The level's relative error, in the steps that end a measurement of it (`quality_floor`).
         blocked_s: Time in a script's own collectives, which no compression level shortens.
+        update_s: The mean time of recent steps that does not grow with the samples, if the loop reports it.
     """
 
     window_s: float = UNKNOWN
@@ -71,6 +72,7 @@ class Measurement:
     committed: float = 1.0
     error: float = UNKNOWN
     blocked_s: float = 0.0
+    update_s: float = 0.0
 
     def row(self) -> list[float]:
         """Return the fields as a list, for sending."""
@@ -103,6 +105,7 @@ def combine_measurements(ranks: Sequence[Measurement]) -> Measurement:
         committed=min(rank.committed for rank in ranks),
         error=max(rank.error for rank in ranks),
         blocked_s=min(rank.blocked_s for rank in ranks),
+        update_s=max(rank.update_s for rank in ranks),
     )
 
 

@@ -1,6 +1,6 @@
 """What "auto" learns from past steps: how long they compute, how fast each host is, and whether the link has changed.
 
-All ranks feed these classes the same measurements, and so reach the same results.
+All ranks feed `StepHistory` and `LinkMonitor` the same measurements, and so reach the same results.
 """
 
 from __future__ import annotations
@@ -9,11 +9,15 @@ import math
 import statistics
 from collections import deque
 from collections.abc import Callable, Sequence
+from itertools import pairwise
 
 from trainingkit.sync.auto.forecast import ASSUMED_OVERLAP, ComputeWindow, Link
 from trainingkit.sync.auto.measurement import UNKNOWN, Measurement, combine_measurements
 
 RECENT_STEPS = 16
+MIN_SPREAD_SAMPLES = 8
+MEDIAN_CHANGE = 0.954
+"""The median distance between two independent normal values, in standard deviations."""
 
 SLOWER_FACTOR, SLOWER_STEPS = 1.15, 3
 """The link counts as slower after this many consecutive exchanges were slower by this factor."""
@@ -47,6 +51,7 @@ class StepHistory:
     def __init__(self) -> None:
         self.steps = 0
         self._rows: deque[Sequence[Measurement]] = deque(maxlen=RECENT_STEPS)
+        self._leads_s: deque[float] = deque(maxlen=2 * RECENT_STEPS)
 
     def add(self, ranks: Sequence[Measurement], steps: int = 1) -> bool:
         """Record the ranks' mean measurements of `steps` steps, and return whether they include timings."""
@@ -57,6 +62,10 @@ class StepHistory:
             self._rows.clear()
         self._rows.extend([ranks] * steps)
         self.steps += steps
+        first, last = ranks[0], ranks[-1]
+        if first.window_s > 0 and last.window_s > 0:
+            # The mean of several steps varies less than one step does.
+            self._leads_s.append((first.window_s - last.window_s) * math.sqrt(steps))
         return True
 
     def window(self) -> ComputeWindow:
@@ -65,11 +74,21 @@ class StepHistory:
         tokens = math.fsum(step.tokens for step in steps) / len(steps)
         compute_s = tokens * statistics.median_low(step.window_s / step.tokens for step in steps)
         shares = [min(1.0, step.hide_s / step.window_s) for step in steps if step.hide_s != UNKNOWN]
-        return ComputeWindow(compute_s, compute_s * statistics.median_low(shares or [ASSUMED_OVERLAP]), 1.0)
+        hide_s = compute_s * statistics.median_low(shares or [ASSUMED_OVERLAP])
+        return ComputeWindow(compute_s, hide_s, 1.0, spread_s=self._find_spread_s())
+
+    def _find_spread_s(self) -> float:
+        """Return `ComputeWindow.spread_s`. A lasting difference does not count, because no delay would absorb it."""
+        changes_s = [abs(after - before) for before, after in pairwise(self._leads_s)]
+        return statistics.median_low(changes_s) / MEDIAN_CHANGE if len(changes_s) >= MIN_SPREAD_SAMPLES else 0.0
 
     def blocked_s(self) -> float:
         """Return the seconds that a typical step spends in the script's own collectives."""
         return statistics.median_low([combine_measurements(ranks).blocked_s for ranks in self._rows] or [0.0])
+
+    def update_s(self) -> float:
+        """Return the seconds of a step that do not grow with the samples, or 0 if the loop does not report them."""
+        return combine_measurements(self._rows[-1]).update_s if self._rows else 0.0
 
     def batch_seconds(self, hosts: Sequence[int]) -> list[float]:
         """Return the seconds in which each busy host alone would compute a step. `hosts` names each rank's host."""
@@ -81,6 +100,22 @@ class StepHistory:
                 speeds[host] += statistics.median_high(step.tokens / step.window_s for step in busy)
                 tokens += math.fsum(step.tokens for step in busy) / len(self._rows)
         return [tokens / speed for speed in speeds.values() if speed]
+
+
+class UpdateTimes:
+    """One rank's recent seconds per step that do not grow with the samples."""
+
+    def __init__(self) -> None:
+        self._seconds: deque[float] = deque(maxlen=RECENT_STEPS)
+
+    def add(self, seconds: float) -> None:
+        """Record a step."""
+        self._seconds.append(seconds)
+
+    def mean_s(self) -> float:
+        """Return the mean, since a median would miss work that only some steps have."""
+        usual = sorted(self._seconds)[:-1]  # The longest may include compilation, so it counts like the next one.
+        return statistics.fmean([*usual, usual[-1]]) if usual else 0.0
 
 
 class LinkMonitor:

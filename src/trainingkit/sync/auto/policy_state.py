@@ -12,7 +12,7 @@ from trainingkit.sync.auto.levels import (
     Level,
     LevelSchedule,
 )
-from trainingkit.sync.auto.observations import LinkMonitor, StepHistory
+from trainingkit.sync.auto.observations import LinkMonitor, StepHistory, UpdateTimes
 from trainingkit.sync.auto.quality_floor import QualityFloor
 from trainingkit.upgrade.sync_states import POLICY_VERSION
 
@@ -87,6 +87,7 @@ class Observations:
 
     monitor: LinkMonitor
     history: StepHistory = field(default_factory=StepHistory)
+    updates: UpdateTimes = field(default_factory=UpdateTimes)
     code_scales: list[float] = field(default_factory=list)
     has_skipped_step: bool = False
 
@@ -99,6 +100,7 @@ class Assumptions:
         plain_bytes: The size of an uncompressed exchange.
         batch_seconds: Each timed host's seconds for a whole batch.
         blocked_s: The seconds per step that the loop spends in its own collectives.
+        update_s: The measured seconds per step that do not grow with the samples.
         code_scale: The ratio of actual to estimated codec time.
     """
 
@@ -106,6 +108,7 @@ class Assumptions:
     plain_bytes: float
     batch_seconds: list[float] = field(default_factory=list)
     blocked_s: float = 0.0
+    update_s: float = 0.0
     code_scale: float = 1.0
 
 

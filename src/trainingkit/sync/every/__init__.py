@@ -39,6 +39,8 @@ HIDDEN = "hidden"
 DENSE = "none"
 FP32_CODEC = "all|fp32"
 DEFAULT_CODEC = "all|int4"
+KEPT_MESSAGE_LAG = 3
+"""A stream with `keep` serves links that it nearly fills, on which small messages queue behind its fragments."""
 FINAL_CODEC = "all|int2(block=256)"
 """Replaces a sparse codec in the final round of streaming, which must send all progress that the ranks have kept."""
 SINGLE_STEP_CODEC = "all|int4(block=256)"
@@ -79,6 +81,11 @@ class Every(Section):
     def lag(self) -> int:
         """Steps from the start of a sync round until it is applied."""
         return self.steps if self.delay else self.tau
+
+    @property
+    def message_lag(self) -> int:
+        """The steps after which the ranks read each other's small messages, such as the loss."""
+        return 1
 
     @property
     def kept_fraction(self) -> float:
@@ -151,6 +158,11 @@ class Stream(Every):
     keep: float = 0.0
     reply: float | None = None
     scale_mean: bool = False
+
+    @property
+    def message_lag(self) -> int:
+        """The delay, and with `keep` at least `KEPT_MESSAGE_LAG`."""
+        return max(self.lag, KEPT_MESSAGE_LAG) if self.keep else self.lag
 
     @property
     def kept_fraction(self) -> float:

@@ -76,7 +76,10 @@ class SpeedNotices:
         samples = (metrics.local_tokens, metrics.tokens) if metrics.tokens else (1, self._ranks)
         times = StepTimes(metrics.seconds, compute_s, metrics.phases.get("update", 0.0), *samples)
         level = sync.current_level
-        decided = sync.policy.extra_steps if isinstance(sync.policy, AutoPolicy) else 0.0
+        decided = 0.0
+        if isinstance(sync.policy, AutoPolicy):
+            decided = sync.policy.extra_steps
+            sync.policy.add_update_time(times.update_s)
         self._meter.add(times, level, level.steps_per_message, decided or typical_extra_steps(level, self._hosts))
         self._uncounted_s += metrics.seconds
         self._uncounted_steps += 1

@@ -16,7 +16,7 @@ from trainingkit.core.records import EventRecord, StartRecord, StepRecord
 from trainingkit_lab.bench.launcher import HUB, RELAY, Hang
 from trainingkit_lab.bench.suite.chaos.overnight import is_spare
 from trainingkit_lab.bench.suite.scale.pace_jobs import Row
-from trainingkit_lab.bench.suite.scale.pace_runs import PaceRun, ask_for_advice, find_extra_steps
+from trainingkit_lab.bench.suite.scale.pace_runs import PaceRun, ask_for_advice
 from trainingkit_lab.bench.suite.scale.runs import Machines, read_cpu_ticks
 from trainingkit_lab.netlab import Lab
 
@@ -86,7 +86,6 @@ class SteadyRun(PaceRun):
             "level": level,
             "step_s": step_s,
             "pace": self._time_one_host() / step_s,
-            "extra_steps": find_extra_steps(level, members),
             "cpu": busy / max(1, total),
         }
 

@@ -21,9 +21,6 @@ from trainingkit.core import toml
 from trainingkit.core.records import EvalRecord, StartRecord
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.report.status import read_status
-from trainingkit.sync.auto.extra_steps import typical_extra_steps
-from trainingkit.sync.auto.levels import Level
-from trainingkit.sync.every import parse_every
 from trainingkit.sync.footprint import bucket_size_mb
 from trainingkit_lab.bench.launcher import DIRECT, RECIPE, RELAY, RUN_FOLDER, TRAININGKIT, Hang
 from trainingkit_lab.bench.suite.scale import stand_in
@@ -57,7 +54,6 @@ QUEUE_BYTES = 70_000
 PRINTED = re.compile(r"speed: ([\d.]+) times")
 ADVISED = re.compile(r"about ([\d.]+) times")
 ADVISED_WITH_LOGS = re.compile(r"in every step is only ([\d.]+) times")
-STREAM = re.compile(r"stream\(.*?\)(\|\w+(\(.*?\))?)+")
 SCRIPT = "train.py"
 SCRIPTS = {
     LAUNCH: f"""import torch.distributed as dist
@@ -142,7 +138,6 @@ class PaceRun(ObservedRun):
             "printed": next(map(float, reversed(PRINTED.findall(output))), None),
             "advised": advised,
             "level": level,
-            "extra_steps": find_extra_steps(level, row.hosts),
             "stayed_out": row.hosts > 1 and members <= row.workers(0),
             "start_s": passes[0][0] - began_s,
             "waits_s": sum(gap for gap in gaps if gap < MIN_PAUSE_S),
@@ -253,12 +248,6 @@ def find_longest_pause(passes: Sequence[Sequence[float]], evaluations: Sequence[
         if not any(start_s < evaluation_s < next_s for evaluation_s, _ in evaluations):
             longest_s = max(longest_s, next_s - start_s - seconds)
     return longest_s
-
-
-def find_extra_steps(level: str, hosts: int) -> float:
-    """Return the extra steps that the table charges a streaming level, which a sleeping model cannot show."""
-    spec = STREAM.search(level)
-    return typical_extra_steps(Level.from_local_steps(parse_every(spec[0])), hosts) if spec else 0.0
 
 
 def ask_for_advice(row: Row) -> float | None:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Mapping
 from dataclasses import asdict
 from typing import Any
@@ -9,8 +10,10 @@ from typing import Any
 from trainingkit.codec import parse
 from trainingkit.codec.size import matrix_bytes
 from trainingkit.core.exchange_plan import Traffic, plan_exchange
+from trainingkit.sync.auto.extra_steps import typical_extra_steps
 from trainingkit.sync.auto.levels import PLAIN, Level
 from trainingkit.sync.auto.traffic import forecast_step_s
+from trainingkit.sync.every import parse_every
 from trainingkit_lab.bench.launcher import HUB, RELAY
 from trainingkit_lab.bench.result import Check, Result, make_check, make_result
 from trainingkit_lab.bench.suite.scale.job import (
@@ -33,6 +36,7 @@ Stages = dict[str, dict[str, Any]]
 Measured = Mapping[str, tuple[dict[str, Any], Stages]]
 """For each run, its settings and its stages. A stage is one size of a growing run, or one run to a final loss."""
 
+STREAM = re.compile(r"stream\(.*?\)(\|\w+(\(.*?\))?)+")
 SIMULTANEOUS_JOINS = 8
 LOSS_GOALS = {"none": "<= 0.0001", "auto": "<= 0.01"}
 NOTES = [
@@ -111,6 +115,12 @@ def predict_step_s(job: Job, level: Level) -> float:
     return forecast_step_s(Traffic(plan, size, level=asdict(level)), job.work_s / job.hosts, is_uniform=True)
 
 
+def find_extra_steps(level: str, hosts: int) -> float:
+    """Return the extra steps that today's table charges a streaming level, which a sleeping model cannot show."""
+    spec = STREAM.search(level)
+    return typical_extra_steps(Level.from_local_steps(parse_every(spec[0])), hosts) if spec else 0.0
+
+
 def _speed_rows(case: str, sizes: list[tuple[Job, dict[str, Any]]]) -> list[dict[str, Any]]:
     rows, best = [], 1.0
     for job, stage in sorted(sizes, key=lambda each: each[0].hosts):
@@ -146,8 +156,10 @@ def _pace_rows(stages: Stages) -> list[dict[str, Any]]:
             stage = jobs[row.name]
             alone_s = jobs[row.baseline]["job_s"]
             speedup = alone_s / stage["job_s"]
-            gain = speedup / (1.0 + stage.get("extra_steps", 0.0))
+            extra_steps = find_extra_steps(stage.get("level", PLAIN), row.hosts)
+            gain = speedup / (1.0 + extra_steps)
             rows.append({"run": row.name, "speedup": speedup, "gain": gain, "alone_s": alone_s, **stage})
+            rows[-1]["extra_steps"] = extra_steps
             if "end_s" in stage:
                 rows[-1]["end_share"] = stage["end_s"] / stage["job_s"]
             if warm := jobs.get(f"{row.name}+{WARM}"):
@@ -183,7 +195,10 @@ def _pace_checks(row: dict[str, Any]) -> list[Check]:
 
 
 def _homes_rows(stages: Stages) -> list[dict[str, Any]]:
-    rows = [{"run": name, "gain": each["pace"] / (1.0 + each["extra_steps"]), **each} for name, each in stages.items()]
+    rows = []
+    for name, stage in stages.items():
+        extra_steps = find_extra_steps(stage["level"], stage["members"])
+        rows.append({"run": name, "gain": stage["pace"] / (1.0 + extra_steps), **stage, "extra_steps": extra_steps})
     return sorted(rows, key=lambda row: (row["route"], row["hosts"]))
 
 

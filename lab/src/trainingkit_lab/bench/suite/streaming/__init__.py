@@ -87,7 +87,7 @@ def measure(settings: StreamingSettings, context: Context) -> MeasurementStore:
 
 def default_level(task: str, hosts: int) -> str:
     """Return the mildest level of "auto" within the budgets."""
-    levels = adapt_levels(LOCAL_STEP_LEVELS if task in TRAINER_TASKS else SHORT_DELAY_LEVELS, hosts)
+    levels = adapt_levels((*SHORT_DELAY_LEVELS, *LOCAL_STEP_LEVELS), hosts, is_lockstep=task not in TRAINER_TASKS)
     upload_bits = GOAL_BITS if hosts == 2 else UPLOAD_BITS
     levels = [level for level in levels if level.bits_per_step <= upload_bits]
     return next(str(level) for level in levels if level.bits_per_step * level.reply_size <= GOAL_BITS)

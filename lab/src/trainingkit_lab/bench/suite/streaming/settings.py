@@ -23,6 +23,8 @@ TRAINER_TASKS = (CHAT, FULL_CHAT)
 CHAT_BATCH = 8
 SHUFFLED_TASKS = ("diffusion", "convnet", "contrastive", "wide", "lstm", "field", "towers", "lora", "gpt", "finetune")
 PRETRAIN = "pretrain"
+FINETUNING_TASKS = ("lora", "finetune", *TRAINER_TASKS)
+"""The tasks that start from pretrained weights."""
 SPLIT_TASKS = ("classes", "languages")
 """Each rank of these tasks has another kind of data, so streaming should end."""
 LAUNCHED_TASKS = (*SHUFFLED_TASKS, PRETRAIN, *SPLIT_TASKS)
