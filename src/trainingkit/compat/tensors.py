@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import AbstractContextManager, contextmanager
 from functools import partial
+from itertools import compress
+from operator import attrgetter
 from typing import Any
 
 import torch
@@ -29,6 +31,7 @@ CPU_ATTENTION_BACKWARD = torch.ops.aten._scaled_dot_product_flash_attention_for_
 """Unlike the public function, these return and take the log-sum-exp."""
 NO_TORCH_FUNCTION: Any = torch._C._disabled_torch_function_impl
 """The `__torch_function__` of a tensor subclass that only wants `__torch_dispatch__`."""
+_DTYPE = attrgetter("dtype")
 
 
 def version(tensor: Tensor) -> int:
@@ -137,6 +140,35 @@ def copy_all(sources: list[torch.Tensor], targets: list[torch.Tensor]) -> None:
     """Copy each source into its target, using a foreach kernel."""
     if sources:
         torch._foreach_copy_(targets, sources)  # pyright: ignore[reportPrivateImportUsage]
+
+
+def copy_by_dtype(sources: list[torch.Tensor], targets: list[torch.Tensor]) -> None:
+    """Call `copy_all` once for each pair of dtypes. Given mixed ones, a GPU would launch a kernel for each tensor."""
+    kinds = list(zip(map(_DTYPE, sources), map(_DTYPE, targets), strict=True))
+    for kind in dict.fromkeys(kinds):
+        is_chosen = list(map(kind.__eq__, kinds))
+        copy_all(list(compress(sources, is_chosen)), list(compress(targets, is_chosen)))
+
+
+def add_all(sources: list[torch.Tensor], targets: list[torch.Tensor]) -> None:
+    """Add each source to its target in place, using a foreach kernel."""
+    if sources:
+        torch._foreach_add_(targets, sources)  # pyright: ignore[reportPrivateImportUsage]
+
+
+def clone_all(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
+    """Return a copy of each tensor, using a foreach kernel."""
+    return list(torch._foreach_clone(tensors)) if tensors else []  # pyright: ignore[reportPrivateImportUsage]
+
+
+def flatten_all(tensors: list[Tensor]) -> Tensor:
+    """Return the concatenated row-major elements of some tensors. For a single tensor, this may be a view."""
+    return torch._C._nn.flatten_dense_tensors(tensors)
+
+
+def split_like(flat: Tensor, tensors: list[Tensor]) -> list[Tensor]:
+    """Return consecutive views of a flat tensor in the shapes of some tensors, none of which may be empty."""
+    return torch._C._nn.unflatten_dense_tensors(flat, tensors)
 
 
 def default_device_is_set() -> bool:

@@ -77,6 +77,16 @@ class ModuleCache:
         self._members = [*chain.from_iterable(self._views)]
         return True
 
+    def list_trainable(self) -> list[nn.Parameter]:
+        """Refresh the cache, and return the parameters that require gradients now."""
+        self.changed()
+        return [parameter for parameter in self.parameters if parameter.requires_grad]
+
+    def list_gradients(self) -> list[Tensor]:
+        """Refresh the cache, and return the gradients that the parameters hold now."""
+        self.changed()
+        return [gradient for parameter in self.parameters if (gradient := parameter.grad) is not None]
+
 
 class EmbeddingOrHeadShards(nn.Module):
     """Marks a container that holds only the local parameter shards of an embedding or output head."""

@@ -22,6 +22,7 @@ Each line imports only from the lines below it.
     control, hooks         Small messages between ranks; module hooks that survive copying.
     parameters             Which parameters are trained, used and compressed.
     merge_rule             Whether the latest local steps are worth a dense message.
+    batches                Which small tensors are concatenated, so that one operator serves all of them.
 """
 
 from trainingkit.sync.section import SyncSection as SyncSection

@@ -109,12 +109,22 @@ def test_an_abandoned_round_returns_the_weights_that_the_gpu_held(pool):
     assert pool.run(fail_before_the_first_stage, 2) == [[True] * 6] * 2
 
 
+def test_a_window_of_mixed_dtypes_rounds_each_sum_once():
+    tensors = [torch.randn(4, 3).bfloat16(), torch.randn(5), torch.randn(2, 3).half().T, torch.randn(3).bfloat16()]
+    change = torch.randn(26) / 100
+    parts = change.split([tensor.numel() for tensor in tensors])
+    pairs = zip(tensors, parts, strict=True)
+    expected = [(tensor.float() + part.view(tensor.shape)).to(tensor.dtype) for tensor, part in pairs]
+    (window,) = split_into_windows(tensors, math.inf)
+    window.add(change)
+    assert all(map(torch.equal, tensors, expected, strict=True))
+
+
 @pytest.mark.parametrize("limit", [1, 7, 40, math.inf])
 def test_windows_cover_strided_and_empty_tensors_in_row_major_order(limit):
     tensors = [torch.randn(5, 3).T, torch.randn(0), torch.randn(()), torch.randn(4, 8), torch.randn(3)]
     flat = torch.full((51,), math.nan)
     for window in split_into_windows(tensors, limit):
         assert window.elements <= max(limit, 5)
-        for tensor, part in window.pair_with(flat[window.span]):
-            part.copy_(tensor)
+        window.gather(flat[window.span])
     assert torch.equal(flat, torch.cat([tensor.flatten() for tensor in tensors]))

@@ -16,7 +16,7 @@ import trainingkit
 from support.generated_loops import flatten, launched
 from support.slow_link import pretend_link
 from trainingkit.core.logging import LOG
-from trainingkit.sync.loop.writes import summarize
+from trainingkit.sync.loop.writes import Summarizer, summarize
 
 STREAM = "stream(4)"
 WIDTH = 64
@@ -87,6 +87,42 @@ def test_summary_shows_small_writes_to_a_large_matrix(write):
     else:
         matrix[[5, 6]] = matrix[[6, 5]]
     assert summarize(named).find_changed(before) == {"matrix"}
+
+
+def make_mixed_tensors():
+    torch.manual_seed(0)
+    shapes = [(), (), (5,), (7,), (0, 3), (4, 3), (9, 3), (70, 3), (2, 3, 2, 2), (70_000,), (300, 200), (2, 200)]
+    tensors = [torch.randn(shape) for shape in shapes]
+    tensors += [torch.randn(3, 6).T, torch.randn(4, 3).bfloat16(), torch.randn(4, 3).double(), torch.arange(4)]
+    return {str(number): tensor for number, tensor in enumerate(tensors)}
+
+
+def test_summary_has_the_sums_and_samples_of_each_tensor_in_a_batch():
+    named = make_mixed_tensors()
+    summarizer = Summarizer()
+    parts = summarizer.summarize(named).split()
+    for name, tensor in named.items():
+        values = tensor.float().flatten()
+        sums = values.sum(0, keepdim=True) if tensor.shape == (70_000,) else values
+        if tensor.dim() > 1:
+            sums = tensor.float().flatten(1).sum(1)
+        torch.testing.assert_close(parts[name].sums, sums)
+        assert torch.equal(parts[name].sample, values[:: max(1, len(values) // 64)][:64])
+        assert summarizer.summarize_part(named, name).equals(parts[name], has_moved=False)
+
+
+def test_summary_names_only_the_written_tensor_of_a_batch():
+    named = make_mixed_tensors()
+    summarizer = Summarizer()
+    for name, tensor in named.items():
+        before = summarizer.summarize(named)
+        if tensor.numel():
+            tensor[(-1,) * tensor.dim()] += 1
+            assert summarizer.summarize(named).find_changed(before) == {name}
+    before = summarizer.summarize(named)
+    named["5"] = torch.ones(6, 3)
+    named["mask"] = torch.ones(2)
+    assert summarizer.summarize(named).find_changed(before) == {"5", "mask"}
 
 
 def undo_a_spike(context, codec, loads):

@@ -16,7 +16,7 @@ from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.compat.tensors import preserved_versions
 from trainingkit.optim.trial_step import TrialWeights
 from trainingkit.sync.loop.latest import Habit
-from trainingkit.sync.loop.writes import TensorSummary, summarize
+from trainingkit.sync.loop.writes import Summarizer, TensorSummary
 from trainingkit.sync.script.drift import sample_elements
 
 
@@ -41,6 +41,7 @@ class UpdatePreview:
         self._steps = 0
         self._sample: Tensor | None = None  # It is None while no update can be previewed.
         self._weights: TrialWeights | None = None
+        self._summarizer = Summarizer()
         self._before: dict[str, TensorSummary] = {}
 
     def after_step(self) -> None:
@@ -99,9 +100,12 @@ class UpdatePreview:
             # A forward pass may still await its backward pass.
             with torch.inference_mode(False), preserved_versions(list(self._parameters.values())):
                 self._weights = self._compute()
-            self._before = summarize(self._parameters).split()
+            self._before = self._summarizer.summarize(self._parameters).split()
             return self._weights
-        now = summarize(self._parameters if name is None else {name: self._parameters[name]}).split()
+        if name is None:
+            now = self._summarizer.summarize(self._parameters).split()
+        else:
+            now = {name: self._summarizer.summarize_part(self._parameters, name)}
         has_moved = current.device != sample.device
         is_unchanged = all(summary.equals(self._before[key], has_moved=has_moved) for key, summary in now.items())
         return self._weights if is_unchanged else None

@@ -15,6 +15,7 @@ back (`device.offload`). Otherwise such a loop runs once, in place. `overlapped`
 
 from __future__ import annotations
 
+import itertools
 import math
 import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
@@ -24,6 +25,7 @@ from functools import cached_property, partial
 import torch
 
 from trainingkit.codec import Codec
+from trainingkit.compat.tensors import copy_by_dtype, split_like
 from trainingkit.core.exchange_plan import HIERARCHICAL
 from trainingkit.device import Workspace, is_gpu, to_device
 from trainingkit.device.offload import clip_spans
@@ -38,6 +40,7 @@ from trainingkit.sync.gradients.bucket_parts import BucketPart, split_bucket
 from trainingkit.sync.gradients.residuals import ResidualState, load_residuals
 from trainingkit.sync.local_steps.outer import OuterOptimizer
 from trainingkit.sync.local_steps.slices import (
+    WHOLE,
     WeightSlice,
     Window,
     split_into_windows,
@@ -64,6 +67,7 @@ class ModelBucket:
             `apply`. A single rank and the hierarchical exchange have no such messages, and ignore this.
 
     Attributes:
+        names: The names of the slices' parameters.
         sizes, spans: The length of each slice, and its position in a flat tensor.
         workspace: Where the bucket computes, and where it stores the following tensors.
         global_weights: The shared weights.
@@ -85,6 +89,7 @@ class ModelBucket:
         recomputes: bool = False,
     ) -> None:
         self.slices = slices
+        self.names = {piece.name for piece in slices.values()}
         self._every = every
         self._wire = wire
         self._weight = weight
@@ -97,6 +102,7 @@ class ModelBucket:
         device = self._model_device if is_gpu(self._model_device) else HOST
         self.workspace = Workspace(device, offload=is_gpu(device)) if wire is None else wire.workspace
         self.global_weights = self.workspace.new_state(elements)
+        self._filled_slices = [piece for key, piece in slices.items() if self.sizes[key]]
         self.delta: torch.Tensor | None = None
         self.launched: torch.Tensor | None = None
         self.outer = OuterOptimizer.for_weights(every, self.global_weights)
@@ -144,8 +150,20 @@ class ModelBucket:
         """Overwrite the local weights from a flat tensor."""
         beside_model = Workspace(self._model_device)
         for window in self._local_windows():
-            for parameter, view in window.pair_with(beside_model.load(flat[window.span])):
-                parameter.copy_(view)
+            window.scatter(beside_model.load(flat[window.span]))
+
+    @torch.no_grad()
+    def write_global(self) -> None:
+        """Overwrite the local weights with the shared ones. A loan does this in every step."""
+        if self.workspace.offload or self.global_weights.device != self._model_device:
+            self.write(self.global_weights)
+        else:
+            copy_by_dtype(self._global_views, self._list_local())
+
+    @cached_property
+    def _global_views(self) -> list[torch.Tensor]:
+        """The shared weights in the shapes of `_list_local`. Only an offloaded bucket replaces their memory."""
+        return split_like(self.global_weights, self._list_local())
 
     def compute_update(self, sample: Sampler) -> torch.Tensor:
         """Compute the update, global minus local weights. Return its extremes, to check for NaN and Inf."""
@@ -352,11 +370,10 @@ class ModelBucket:
             step = self.workspace.load(mean[window.span])
             shared = self._take_outer_step(step, window.span)
             if launched is None:
-                for parameter, view in window.pair_with(to_device(shared, self._model_device)):
-                    parameter.copy_(view)
+                window.scatter(to_device(shared, self._model_device))
             else:
                 change = torch.sub(shared, self.workspace.load(launched[window.span]), out=step)
-                _add_to_weights(window, to_device(change, self._model_device))
+                window.add(to_device(change, self._model_device))
 
     def _take_outer_step(self, mean: torch.Tensor, window: slice) -> torch.Tensor:
         """Update a window of the shared weights, and return it. This overwrites `mean`, which covers that window."""
@@ -392,7 +409,7 @@ class ModelBucket:
         """Add a flat tensor to the local weights."""
         beside_model = Workspace(self._model_device)
         for window in self._local_windows():
-            _add_to_weights(window, beside_model.load(change[window.span]))
+            window.add(beside_model.load(change[window.span]))
 
     @property
     def has_sparse_reply(self) -> bool:
@@ -434,7 +451,7 @@ class ModelBucket:
 
     def reset_to_global(self) -> None:
         """Reset the local weights to the global ones. A sync round in flight is later applied on top of them."""
-        self.write(self.global_weights)
+        self.write_global()
         if self.launched is not None:
             self.launched.copy_(self.global_weights)
 
@@ -442,23 +459,27 @@ class ModelBucket:
     def _model_device(self) -> torch.device:
         return next(iter(self.slices.values())).parameter.device
 
-    def _local_windows(self) -> Iterator[Window]:
-        limit = self.workspace.window_elements if self.workspace.offload else math.inf
-        return split_into_windows((piece.values for piece in self.slices.values()), limit)
+    def _list_local(self) -> list[torch.Tensor]:
+        """Return the local weights of the slices that have elements. Whole parameters are not detached."""
+        return [piece.parameter if piece.span == WHOLE else piece.values for piece in self._filled_slices]
+
+    def _local_windows(self) -> Iterable[Window]:
+        elements = len(self.global_weights)
+        if self.workspace.offload and elements > self.workspace.window_elements:
+            return split_into_windows(self._list_local(), self.workspace.window_elements)
+        return [Window(slice(0, elements), self._list_local())]
 
     def _list_dtypes(self) -> DtypeRuns:
         runs: DtypeRuns = []
-        for key, span in self.spans.items():
-            dtype = self.slices[key].parameter.dtype
-            start = runs.pop()[0].start if runs and runs[-1][1] == dtype else span.start
-            runs.append((slice(start, span.stop), dtype))
+        for dtype, keys in itertools.groupby(self.slices, lambda key: self.slices[key].parameter.dtype):
+            spans = [self.spans[key] for key in keys]
+            runs.append((slice(spans[0].start, spans[-1].stop), dtype))
         return runs
 
     def _read_window(self, window: Window, out: torch.Tensor) -> None:
         """Gather the local weights beside the model, so that they cross the bus in one copy."""
         with Workspace(self._model_device).writing(out) as gathered:
-            for parameter, view in window.pair_with(gathered):
-                view.copy_(parameter)
+            window.gather(gathered)
 
     def _copy_window(self, window: Window) -> torch.Tensor:
         local = torch.empty(window.elements, dtype=torch.float32, device=self.workspace.device)
@@ -616,15 +637,6 @@ def subtract_from_rounded(shared: torch.Tensor, local: torch.Tensor, runs: Dtype
 def select_elements(flat: torch.Tensor, indices: torch.Tensor) -> torch.Tensor:
     """Return some elements of a flat tensor, on its device."""
     return flat.index_select(0, to_device(indices, flat.device))
-
-
-def _add_to_weights(window: Window, change: torch.Tensor) -> None:
-    for parameter, view in window.pair_with(change):
-        moved = view.to(parameter.device)
-        if parameter.dtype == torch.float32:
-            parameter.add_(moved)
-        else:
-            parameter.copy_(parameter.float() + moved)
 
 
 def all_finite(parameters: Iterable[torch.Tensor]) -> bool:

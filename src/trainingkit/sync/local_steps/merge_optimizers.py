@@ -301,7 +301,7 @@ def add_residuals(
         # This runs on the CPU, because a GPU may round differently.
         bucket.global_weights.copy_(bucket.global_weights.cpu().sub_(residuals, alpha=rate))
         bucket.forget_residuals()
-        bucket.write(bucket.global_weights)
+        bucket.write_global()
 
 
 def _residuals(bucket: ModelBucket, ranks: int, owner: int) -> torch.Tensor:

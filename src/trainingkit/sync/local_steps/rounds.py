@@ -10,6 +10,7 @@ from __future__ import annotations
 import contextlib
 import time
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Set as AbstractSet
 from typing import Any, Protocol
 
 import torch
@@ -24,6 +25,7 @@ from trainingkit.core.exchange_plan import HIERARCHICAL
 from trainingkit.core.logging import LOG
 from trainingkit.core.units import format_names
 from trainingkit.exchange.messages import MeanScale
+from trainingkit.models.parameters import ModuleCache
 from trainingkit.optim.weight_average import AVERAGE
 from trainingkit.sync.contract import SyncStats
 from trainingkit.sync.control import detect_lost_peers
@@ -78,7 +80,8 @@ class Rounds:
         self.started = 0
         self.tap: RoundTap | None = None
         self.observer: RoundObserver | None = None
-        self._module = module
+        self._module = None if module is None else ModuleCache(module)
+        self._covered = {id(parameter) for fragment in self.fragments for parameter in fragment.parameters()}
         self._optimizers = optimizers
         self._costs = costs
         self._is_streaming = True
@@ -207,7 +210,7 @@ class Rounds:
     def copy_global_to_local(self) -> None:
         """Set the local model to the global one."""
         for bucket in self.buckets:
-            bucket.write(bucket.global_weights)
+            bucket.write_global()
 
     def _reset_fragments(self) -> None:
         for fragment in self.fragments:
@@ -228,9 +231,8 @@ class Rounds:
 
     def _launch_round(self, fragment: Fragment, *, is_final: bool = False, scale_mean: MeanScale | None = None) -> None:
         if self._module is not None:
-            covered = [parameter for other in self.fragments for parameter in other.parameters()]
             for optimizer in self._optimizers:
-                check_all_synchronized(optimizer, self._module, covered)
+                check_all_synchronized(optimizer, self._module, self._covered)
         since = fragment.since
         if self.observer is not None:
             self.observer.before_launch(fragment)
@@ -412,15 +414,17 @@ def zero_non_finite_residuals(parts: Iterable[BucketPart]) -> None:
         LOG.warning("%d elements of this rank's residuals were not finite and were dropped", n_zeroed)
 
 
-def check_all_synchronized(optimizer: Optimizer, module: nn.Module, covered: Iterable[torch.Tensor]) -> None:
-    """Raise StepError if the optimizer trains a parameter of the module that sync rounds do not cover."""
-    known = {id(parameter) for parameter in (*covered, *ignored_parameters(module))}
-    stepped = {id(parameter) for group in optimizer.param_groups for parameter in group["params"]}
-    names = [
-        name
-        for name, parameter in module.named_parameters()
-        if parameter.requires_grad and id(parameter) in stepped and id(parameter) not in known
-    ]
+def check_all_synchronized(optimizer: Optimizer, model: ModuleCache, covered: AbstractSet[int]) -> None:
+    """Raise StepError if the optimizer trains a parameter of the model whose `id` is not among the `covered` ones."""
+    stepped = (parameter for group in optimizer.param_groups for parameter in group["params"])
+    others = {id(parameter) for parameter in stepped if id(parameter) not in covered and parameter.requires_grad}
+    if not others:
+        return
+    model.changed()
+    if others.isdisjoint(map(id, model.parameters)):  # The optimizer also trains another model.
+        return
+    others -= set(map(id, ignored_parameters(model.model)))
+    names = [name for name, parameter in model.model.named_parameters() if id(parameter) in others]
     if names:
         raise StepError(
             "Parameters were unfrozen after local steps began, so they would not be synchronized.",

@@ -9,12 +9,17 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from operator import attrgetter
 from typing import NamedTuple
 
+import torch
 from torch import Tensor, nn
+
+from trainingkit.compat.tensors import add_all, copy_by_dtype, split_like
 
 WHOLE = slice(0, None)
 _KEY = re.compile(r"(.+)\[(\d+):(\d+)\]")
+_DTYPE_AND_DEVICE = attrgetter("dtype", "device")
 
 
 class WeightSlice(NamedTuple):
@@ -37,7 +42,10 @@ class WeightSlice(NamedTuple):
 
 
 class Window(NamedTuple):
-    """A range of some concatenated tensors, with a view of each tensor's elements in it."""
+    """A range of some concatenated tensors, with each tensor or the view of its elements in that range.
+
+    Its methods take a flat tensor of its length. They dispatch the same few operators for any number of tensors.
+    """
 
     span: slice
     tensors: list[Tensor]
@@ -47,11 +55,28 @@ class Window(NamedTuple):
         """The length of the range."""
         return self.span.stop - self.span.start
 
-    def pair_with(self, flat: Tensor) -> Iterator[tuple[Tensor, Tensor]]:
-        """Yield each view, and its part of a flat tensor of the window's length in the same shape."""
-        parts = flat.split([tensor.numel() for tensor in self.tensors])
-        for tensor, part in zip(self.tensors, parts, strict=True):
-            yield tensor, part.view(tensor.shape)
+    @torch.no_grad()
+    def gather(self, flat: Tensor) -> None:
+        """Copy the tensors into `flat`."""
+        copy_by_dtype(self.tensors, split_like(flat, self.tensors))
+
+    @torch.no_grad()
+    def scatter(self, flat: Tensor) -> None:
+        """Overwrite the tensors from `flat`."""
+        copy_by_dtype(split_like(flat, self.tensors), self.tensors)
+
+    @torch.no_grad()
+    def add(self, flat: Tensor) -> None:
+        """Add `flat` to the tensors, and round each sum once."""
+        if set(map(_DTYPE_AND_DEVICE, self.tensors)) == {(flat.dtype, flat.device)}:
+            add_all(split_like(flat, self.tensors), self.tensors)
+            return
+        # A foreach kernel can convert while it copies, but not while it adds.
+        sums = torch.empty_like(flat)
+        views = split_like(sums, self.tensors)
+        copy_by_dtype(self.tensors, views)
+        sums.add_(flat)
+        copy_by_dtype(views, self.tensors)
 
 
 def split_into_windows(tensors: Iterable[Tensor], limit: float) -> Iterator[Window]:
@@ -59,7 +84,7 @@ def split_into_windows(tensors: Iterable[Tensor], limit: float) -> Iterator[Wind
     members: list[Tensor] = []
     start = 0
     stop = 0
-    for tensor in tensors:
+    for tensor in filter(Tensor.numel, tensors):
         for part in _cut(tensor, limit):
             if members and stop - start + part.numel() > limit:
                 yield Window(slice(start, stop), members)
@@ -74,8 +99,8 @@ def _cut(tensor: Tensor, limit: float) -> tuple[Tensor, ...]:
     if tensor.numel() <= limit:
         return (tensor,)
     if tensor.is_contiguous():
-        return tensor.view(-1).split(int(limit))
-    return tensor.split(max(1, int(limit) // tensor[0].numel()))
+        return tensor.detach().view(-1).split(int(limit))
+    return tensor.detach().split(max(1, int(limit) // (tensor.numel() // len(tensor))))
 
 
 def parse_key(key: str) -> tuple[str, slice]:

@@ -169,7 +169,8 @@ def align_written_weights(named: Named, digest_before: str, group: dist.ProcessG
     if same_on_all_ranks(digest_before, group):
         align_tensors(named, group)
         return
-    own = [torch.cat([part.sums.norm().reshape(1), part.sample]) for part in summarize(named).split().values()]
+    parts = summarize(named).split()
+    own = [torch.cat([parts[name].sums.norm().reshape(1), parts[name].sample]) for name in named]
     first = torch.cat(own)
     dist.broadcast(first, group_src=0, group=group)
     flags = []

@@ -43,7 +43,7 @@ from trainingkit.sync.local_steps.merge_optimizers import optimizer_parameters
 from trainingkit.sync.loop.latest import LatestWeights
 from trainingkit.sync.loop.loan import ReadTrap, WeightLoan, WriteExtent
 from trainingkit.sync.loop.traits import Trait, copies_weights, share_memory
-from trainingkit.sync.loop.writes import StepSizes, Summary, TensorSummary, find_reinitialized, summarize
+from trainingkit.sync.loop.writes import StepSizes, Summarizer, Summary, TensorSummary, find_reinitialized
 from trainingkit.sync.loop_contract import LoopContract, WriteRule
 from trainingkit.sync.modes.hidden import BATCH_NORMS
 from trainingkit.sync.modes.local import LocalMode
@@ -149,6 +149,7 @@ class LoopGuard:
         self.last_write = WriteExtent.NONE
         self.steps = 0
         self._watched: _WatchedTensors | None = None
+        self._summarizer = Summarizer()
         self._baseline: _Baseline | None = None
         self._history = _WriteHistory()
         self._deferred: set[str] = set()
@@ -447,9 +448,9 @@ class LoopGuard:
         if self._baseline is None or self._is_pinned:
             return False
         self._write_through([name])
-        current = summarize({name: self.parameters[name]})
-        has_moved = current.values.device != self._baseline.summary.values.device
-        return not current.split()[name].equals(self._baseline.by_name[name], has_moved=has_moved)
+        current = self._summarizer.summarize_part(self.parameters, name)
+        has_moved = self.parameters[name].device != self._baseline.summary.values.device
+        return not current.equals(self._baseline.by_name[name], has_moved=has_moved)
 
     @cpu_default_device()
     def check_writes(self) -> None:
@@ -625,7 +626,7 @@ class LoopGuard:
         assert self._watched is not None
         self.model.before_read()
         self._write_through(self._saved)
-        return summarize(self._watched.read())
+        return self._summarizer.summarize(self._watched.read())
 
     def _write_through(self, names: Collection[str]) -> None:
         """Copy what user code has written into a `state_dict()` to the model, whose memory it shares under DDP."""

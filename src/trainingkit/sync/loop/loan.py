@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from trainingkit.compat.tensors import has_aliases, never_compiled, without_subclass_functions
+from trainingkit.compat.tensors import clone_all, copy_by_dtype, has_aliases, never_compiled, without_subclass_functions
 from trainingkit.device import Workspace, allocated_bytes, reserved_bytes
 from trainingkit.sync.local_steps.bucket import ModelBucket
 from trainingkit.sync.local_steps.slices import split_into_windows
@@ -33,6 +33,7 @@ METADATA_FUNCTIONS = frozenset(
     )
 )
 """The names of functions that take a parameter without reading its values."""
+_GRADIENT: Any = Tensor.grad
 
 
 class WriteExtent(enum.IntEnum):
@@ -68,15 +69,15 @@ class WeightLoan:
             self._write_shared(bucket, progress.get(bucket))
         torch.clear_autocast_cache()
 
+    @torch.no_grad()
     def end(self, *, keeps: Collection[str] = ()) -> None:
         """Put the own values back, except into the parameters that `keeps` names."""
         if self._packed and not keeps:
             for weights, flat in self._packed:
                 _unpack(flat, weights, self._window_elements)
         else:
-            for name, own in self.own.items():
-                if name not in keeps:
-                    self.parameters[name].detach().copy_(own)
+            names = [name for name in self.own if name not in keeps]
+            copy_by_dtype([self.own[name] for name in names], [self.parameters[name] for name in names])
         torch.clear_autocast_cache()
 
     def adopt_elements(self) -> WriteExtent:
@@ -97,9 +98,10 @@ class WeightLoan:
                 extent = max(extent, WriteExtent.ELEMENTS)
         return extent
 
+    @torch.no_grad()
     def _copy_own(self) -> dict[str, Tensor]:
         if not self.parameters or self._has_room_on_device():
-            return {name: weight.detach().clone() for name, weight in self.parameters.items()}
+            return dict(zip(self.parameters, clone_all(list(self.parameters.values())), strict=True))
         by_kind: dict[tuple[torch.device, torch.dtype], dict[str, Tensor]] = {}
         for name, weight in self.parameters.items():
             by_kind.setdefault((weight.device, weight.dtype), {})[name] = weight
@@ -125,11 +127,14 @@ class WeightLoan:
         return sum(weight.nbytes for weight in self.parameters.values()) <= CACHE_SHARE * idle_bytes
 
     def _write_shared(self, bucket: ModelBucket, progress: Tensor | None) -> None:
+        if bucket.names <= self.parameters.keys():
+            if progress is None:
+                bucket.write_global()
+            else:
+                bucket.write(bucket.global_weights + progress)
+            return
         lent = {key: piece for key, piece in bucket.slices.items() if piece.name in self.parameters}
         weights = bucket.global_weights if progress is None or not lent else bucket.global_weights + progress
-        if len(lent) == len(bucket.slices):
-            bucket.write(weights)
-            return
         for key, piece in lent.items():
             shared = weights[bucket.spans[key]].view(piece.values.shape)
             piece.values.copy_(Workspace(piece.parameter.device).load(shared))
@@ -138,17 +143,15 @@ class WeightLoan:
 def _pack(weights: Sequence[Tensor], window_elements: int) -> Tensor:
     """Return the concatenated weights on the host. They cross the bus in windows, because each copy has to wait."""
     flat = torch.empty(sum(weight.numel() for weight in weights), dtype=weights[0].dtype, device="cpu")
-    for window in split_into_windows((weight.detach() for weight in weights), window_elements):
+    for window in split_into_windows(weights, window_elements):
         with Workspace(weights[0].device).writing(flat[window.span]) as gathered:
-            for values, view in window.pair_with(gathered):
-                view.copy_(values)
+            window.gather(gathered)
     return flat
 
 
 def _unpack(flat: Tensor, weights: Sequence[Tensor], window_elements: int) -> None:
-    for window in split_into_windows((weight.detach() for weight in weights), window_elements):
-        for values, view in window.pair_with(Workspace(weights[0].device).load(flat[window.span])):
-            values.copy_(view)
+    for window in split_into_windows(weights, window_elements):
+        window.scatter(Workspace(weights[0].device).load(flat[window.span]))
 
 
 class ReadTrap:
@@ -178,6 +181,9 @@ class ReadTrap:
             def __torch_function__(cls, func: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
                 return call(func, args, kwargs or {})
 
+            # Clipping reads this several times per parameter, and the path through `call` is ten times slower.
+            grad = property(_read_gradient, _GRADIENT.__set__, _GRADIENT.__delete__)  # pyright: ignore[reportAssignmentType]
+
             def __deepcopy__(self, memo: Any) -> Any:
                 spring()  # The copy would otherwise get this class.
                 return nn.Parameter.__deepcopy__(self, memo)
@@ -204,6 +210,11 @@ class ReadTrap:
     def disarm(self) -> None:
         """Stop watching."""
         _disarm(self._armed)
+
+
+def _read_gradient(parameter: nn.Parameter) -> Tensor | None:
+    with without_subclass_functions():
+        return _GRADIENT.__get__(parameter)
 
 
 def _disarm(armed: list[nn.Parameter]) -> None:

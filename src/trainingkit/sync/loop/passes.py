@@ -145,7 +145,9 @@ class PassInterceptor:
             output = call(*args, **kwargs)
             call_uncompiled(self._end_pass)
             return output
-        if threading.get_ident() != self._thread or current_backward() >= 0 or is_tracing():
+        current = self._pass
+        is_routine = current is not None and not current.awaits_weights and module not in self._uncalled_owners
+        if is_routine or threading.get_ident() != self._thread or current_backward() >= 0 or is_tracing():
             return call(*args, **kwargs)
         self._uncalled_owners.discard(module)
         if self._pass is not None:

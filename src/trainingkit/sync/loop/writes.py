@@ -2,18 +2,26 @@
 
 A tensor is summarized by the sums of its rows and a sample of its elements. The sums show a change to a few elements,
 and the sample shows how large a change is. Summarizing never waits for a GPU, and comparing waits once.
+
+Small tensors with rows of the same shape are concatenated, and summarized as one. The number of operators therefore
+depends on the shapes and the size of a model, and not on its number of tensors. A sum is rounded in the same way only
+within the same batch, so a part of the model must be compared through `Summarizer.summarize_part`.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping
-from typing import NamedTuple
+from collections.abc import Mapping, Sequence
+from operator import attrgetter
+from typing import Any, NamedTuple
 
+import numpy as np
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 
 from trainingkit.cluster.transfer import combined_digest, tensor_digest
+from trainingkit.device import to_device
+from trainingkit.sync.batches import split_into_batches
 from trainingkit.sync.parameters import SUPPORTED_DTYPES
 
 SAMPLE_ELEMENTS = 64
@@ -22,6 +30,7 @@ REINITIALIZED_DISTANCE = 0.75
 """Relative to a tensor's norm, zeroing it moves it by 1, and drawing new values by about 1.4."""
 MAX_EXACT_ELEMENTS = 2**16
 """A vector of up to this length counts as a column, so that all of its elements are compared."""
+_FORM = attrgetter("shape", "dtype", "device")
 
 
 class TensorSummary(NamedTuple):
@@ -80,17 +89,125 @@ class Summary(NamedTuple):
         return changed
 
 
+class _Batch:
+    """Tensors that are summarized as one. They have the same dtype and device, and differ only in their length."""
+
+    def __init__(self, named: Mapping[str, Tensor]) -> None:
+        self.names = list(named)
+        self.sum_sizes = [_count_sums(tensor) for tensor in named.values()]
+        self.sample_sizes = []
+        positions = []
+        start = 0
+        for tensor in named.values():
+            elements = tensor.numel()
+            count = min(SAMPLE_ELEMENTS, elements)
+            self.sample_sizes.append(count)
+            positions.append(start + max(1, elements // SAMPLE_ELEMENTS) * np.arange(count))
+            start += elements
+        first = named[self.names[0]]
+        self._positions = to_device(torch.from_numpy(np.concatenate(positions)), first.device)
+        self._is_long_vector = _is_long_vector(first)
+        self._forms = list(map(_FORM, named.values()))
+
+    def fits(self, named: Mapping[str, Tensor]) -> bool:
+        """Return whether this batch's tensors still exist, with the same shapes, dtypes and devices."""
+        return self._forms == [_FORM(named[name]) for name in self.names if name in named]
+
+    def select(self, values: Tensor, name: str) -> TensorSummary:
+        """Return one tensor's part of the values of a `Summary` of only this batch."""
+        index = self.names.index(name)
+        sums_start = sum(self.sum_sizes[:index])
+        sample_start = sum(self.sum_sizes) + sum(self.sample_sizes[:index])
+        sums = values.narrow(0, sums_start, self.sum_sizes[index])
+        return TensorSummary(sums, values.narrow(0, sample_start, self.sample_sizes[index]))
+
+    def summarize(self, named: Mapping[str, Tensor], device: torch.device) -> TensorSummary:
+        """Return the concatenated sums and samples of this batch's tensors, in fp32 on `device`."""
+        joined = _join([named[name] for name in self.names])
+        if joined.dtype not in SUPPORTED_DTYPES:
+            joined = joined.real.float()
+        if joined.dim() > 1:
+            sums = joined.sum(tuple(range(1, joined.dim())), dtype=torch.float32)
+        elif self._is_long_vector:
+            sums = joined.sum(0, keepdim=True, dtype=torch.float32)
+        else:
+            sums = joined
+        sample = joined.take(self._positions)
+        return TensorSummary(sums.to(device, torch.float32), sample.to(device, torch.float32))
+
+
+class Summarizer:
+    """Summarizes the same tensors again and again. It plans their batches anew only if their forms have changed."""
+
+    def __init__(self) -> None:
+        self._forms: tuple[list[str], list[Any]] = [], []
+        self._batches: list[_Batch] = []
+        self._batch_of: dict[str, _Batch] = {}
+        self._names: list[str] = []
+        self._sizes: list[int] = []
+
+    def summarize(self, named: Mapping[str, Tensor]) -> Summary:
+        """Return the summary of some tensors, on the device of the first."""
+        self._plan(named)
+        return Summary(self._names, _compute_values(self._batches, named), self._sizes)
+
+    def summarize_part(self, named: Mapping[str, Tensor], name: str) -> TensorSummary:
+        """Return one tensor's part of `summarize` on the host. It reads only the tensors of one batch."""
+        batch = self._batch_of.get(name)
+        if batch is None or not batch.fits(named):
+            batch = _Batch({name: named[name]})
+        return batch.select(_compute_values([batch], named).cpu(), name)
+
+    def _plan(self, named: Mapping[str, Tensor]) -> None:
+        forms = list(named), list(map(_FORM, named.values()))
+        if forms == self._forms:
+            return
+        self._forms = forms
+        self._batches = [_Batch({name: named[name] for name in names}) for names in _assign_batches(named)]
+        self._batch_of = {name: batch for batch in self._batches for name in batch.names}
+        self._names = list(self._batch_of)
+        sum_sizes = [size for batch in self._batches for size in batch.sum_sizes]
+        sample_sizes = [size for batch in self._batches for size in batch.sample_sizes]
+        self._sizes = sum_sizes + sample_sizes
+
+
 def summarize(named: Mapping[str, Tensor]) -> Summary:
-    """Return the summary of some tensors, on the device of the first."""
-    if not named:
-        return Summary([], torch.zeros(0), [])
-    tensors = [
-        tensor.detach() if tensor.dtype in SUPPORTED_DTYPES else tensor.detach().real.float()
-        for tensor in named.values()
-    ]
-    pieces = [*map(_sum_rows, tensors), *map(sample_view, tensors)]
-    values = torch.cat([piece.to(tensors[0].device, torch.float32) for piece in pieces])
-    return Summary(list(named), values, [piece.numel() for piece in pieces])
+    """Return the summary of some tensors that are summarized only once."""
+    return Summarizer().summarize(named)
+
+
+def _assign_batches(named: Mapping[str, Tensor]) -> list[list[str]]:
+    """Return the names of each batch. Their overall order is the same on all kinds of devices."""
+    groups: dict[object, dict[str, Tensor]] = {}
+    for name, tensor in named.items():
+        # A buffer that a script adds, such as a mask, must not change how the sums of the parameters are rounded.
+        kind = isinstance(tensor, nn.Parameter), tensor.dim(), tensor.shape[1:], tensor.dtype, tensor.device
+        groups.setdefault(name if _is_long_vector(tensor) else kind, {})[name] = tensor
+    return [list(group)[span] for group in groups.values() for span in split_into_batches(list(group.values()))]
+
+
+@torch.no_grad()
+def _compute_values(batches: Sequence[_Batch], named: Mapping[str, Tensor]) -> Tensor:
+    if not batches:
+        return torch.zeros(0)
+    device = named[batches[0].names[0]].device
+    parts = [batch.summarize(named, device) for batch in batches]
+    return torch.cat([*(part.sums for part in parts), *(part.sample for part in parts)])
+
+
+def _join(tensors: list[Tensor]) -> Tensor:
+    """Concatenate tensors along their first dimension. A single one is not copied, because it may be large."""
+    if not tensors[0].dim():
+        return torch.stack(tensors)
+    return tensors[0].detach() if len(tensors) == 1 else torch.cat(tensors)
+
+
+def _is_long_vector(tensor: Tensor) -> bool:
+    return tensor.dim() == 1 and len(tensor) > MAX_EXACT_ELEMENTS
+
+
+def _count_sums(tensor: Tensor) -> int:
+    return 1 if not tensor.dim() or _is_long_vector(tensor) else len(tensor)
 
 
 class StepSizes:
@@ -136,23 +253,6 @@ def find_reinitialized(before: Summary, after: Summary) -> set[str]:
     return names
 
 
-def sample_view(tensor: Tensor) -> Tensor:
-    """Return a view of evenly spaced elements in storage order."""
-    if 0 in tensor.stride():  # An expanded tensor has less storage than elements.
-        tensor = tensor.contiguous()
-    elements = tensor.numel()
-    count = min(SAMPLE_ELEMENTS, elements)
-    return tensor.detach().as_strided((count,), (max(1, elements // SAMPLE_ELEMENTS),))
-
-
 def same_bits(one: Tensor, other: Tensor) -> bool:
     """Compare two fp32 tensors bitwise, so that NaN equals NaN."""
     return torch.equal(one.view(torch.int32), other.view(torch.int32))
-
-
-def _sum_rows(tensor: Tensor) -> Tensor:
-    if tensor.dim() > 1:
-        return tensor.sum(tuple(range(1, tensor.dim())), dtype=torch.float32)
-    if tensor.numel() > MAX_EXACT_ELEMENTS:
-        return tensor.sum(dtype=torch.float32).reshape(1)
-    return tensor.reshape(-1)

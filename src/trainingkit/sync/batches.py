@@ -1,0 +1,37 @@
+"""Divide tensors into batches that are concatenated, so that one operator serves many small tensors.
+
+The copy costs memory and bandwidth, so a batch is bounded, and a large tensor is a batch of its own.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from torch import Tensor
+
+from trainingkit.device.offload import MAX_WINDOW_ELEMENTS
+
+CPU_BATCH_ELEMENTS = 1 << 17
+"""A batch of this size stays in a CPU's cache. On a GPU, a batch is as large as a window of offloaded state."""
+MIN_MEMBERS = 4
+"""Copying a tensor costs more than its own operators, unless this many of its size fit into a batch."""
+
+
+def batch_elements(member: Tensor) -> int:
+    """Return the size of a full batch on this tensor's device."""
+    return CPU_BATCH_ELEMENTS if member.is_cpu else MAX_WINDOW_ELEMENTS
+
+
+def split_into_batches(tensors: Sequence[Tensor]) -> list[slice]:
+    """Return consecutive ranges of some tensors on one device."""
+    limit = batch_elements(tensors[0])
+    starts = []
+    room = -1
+    for index, tensor in enumerate(tensors):
+        elements = tensor.numel()
+        is_large = MIN_MEMBERS * elements > limit
+        if is_large or elements > room:
+            starts.append(index)
+            room = limit
+        room = -1 if is_large else room - elements
+    return [slice(start, stop) for start, stop in zip(starts, [*starts[1:], len(tensors)], strict=True)]
