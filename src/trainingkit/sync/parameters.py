@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import itertools
 import operator
+from collections import defaultdict
 from collections.abc import Callable, Iterable
 
 import torch
@@ -16,7 +17,7 @@ from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
 from trainingkit.compat.ddp import ignored_names, list_exchanged_parameters, used_parameter_map
-from trainingkit.compat.tensors import norms
+from trainingkit.compat.tensors import stacked_norms
 from trainingkit.device import HostCopy
 from trainingkit.models.parameters import EMBEDDINGS, embeddings, head, parameter_ids
 
@@ -83,10 +84,17 @@ def ignored_parameters(model: nn.Module) -> set[nn.Parameter]:
 
 def read_norms(tensors: Iterable[torch.Tensor]) -> list[float]:
     """Return the fp32 norm of each tensor, grouped by device, with one wait for each device."""
-    by_device: dict[torch.device, list[torch.Tensor]] = {}
+    return start_reading_norms(tensors)()
+
+
+@torch.no_grad()
+def start_reading_norms(tensors: Iterable[torch.Tensor]) -> Callable[[], list[float]]:
+    """Start `read_norms`, and return a function that finishes it. That does not block after a later wait."""
+    by_device: defaultdict[torch.device, list[torch.Tensor]] = defaultdict(list)
     for tensor in tensors:
-        by_device.setdefault(tensor.device, []).append(tensor.detach())
-    return [norm for same_device in by_device.values() for norm in norms(same_device, torch.float32)]
+        by_device[tensor.device].append(tensor)
+    copies = [HostCopy(stacked_norms(same_device, torch.float32)) for same_device in by_device.values()]
+    return lambda: [norm for copy in copies for norm in copy.wait().tolist()]
 
 
 def sparse_names(model: nn.Module) -> list[str]:

@@ -10,7 +10,7 @@ The ranks of a replica take, skip and merge the same steps. Everything in `sync`
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 import torch
@@ -21,7 +21,7 @@ from trainingkit.cluster.groups import GROUP_SOCKETS
 from trainingkit.cluster.messages import all_gather_json
 from trainingkit.compat.tensors import local_tensor
 from trainingkit.sync.control import detect_lost_peers
-from trainingkit.sync.parameters import read_norms
+from trainingkit.sync.parameters import read_norms, start_reading_norms
 
 
 class Replica:
@@ -120,10 +120,11 @@ class Replica:
         """Average the gradients of a local or hidden step, unless backward has. Return this rank's weight in it."""
         return weight
 
-    def weight_rms(self, weights: Sequence[Tensor]) -> float:
-        """Return the root mean square of some of the model's weights, given this rank's part of them."""
-        elements = sum(weight.numel() for weight in weights)
-        return math.hypot(*read_norms(weights)) / math.sqrt(max(1, elements))
+    def start_weight_rms(self, weights: Sequence[Tensor]) -> Callable[[], float]:
+        """Measure the root mean square of some weights, given this rank's part. Return a function that reads it."""
+        elements = sum(map(Tensor.numel, weights))
+        read = start_reading_norms(weights)
+        return lambda: math.hypot(*read()) / math.sqrt(max(1, elements))
 
     def after_write(self) -> None:
         """Make weights that the synchronizer wrote visible to the next forward pass. A single rank may call this."""
@@ -140,14 +141,14 @@ class SplitReplica(Replica):
     is_split = True
     noun = "replica"
 
-    def weight_rms(self, weights: Sequence[Tensor]) -> float:
-        """Return the root mean square of the full parameters."""
+    def start_weight_rms(self, weights: Sequence[Tensor]) -> Callable[[], float]:
+        """Measure the root mean square of the full parameters. This waits, because the ranks add their parts now."""
         holders = list(map(self.count_holders, weights))
         weights = list(map(local_tensor, weights))  # A script's optimizer may also train another sharded module.
         squares = sum(norm * norm / count for norm, count in zip(read_norms(weights), holders, strict=True))
         elements = sum(weight.numel() / count for weight, count in zip(weights, holders, strict=True))
         squares, elements = self.sum([squares, elements])
-        return math.sqrt(squares / max(1.0, elements))
+        return lambda: math.sqrt(squares / max(1.0, elements))
 
     def count_holders(self, weight: Tensor) -> int:
         """Return the number of ranks that hold a copy of this rank's part of a parameter."""

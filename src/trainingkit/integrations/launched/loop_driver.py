@@ -340,6 +340,8 @@ class LoopDriver(StepListener):
             self._loop.passes.close()
             self._loop = self._start_watching()
             return
+        if self._sync.local is not None and self._sync.local.correction is not None:
+            self._sync.local.correction.measure_weights(optimizer)  # It shares the next line's wait for the GPU.
         self._guard.check_writes()
         self._loop.watch.check_for_restored_gradients()
         follows_ddp_pass = self._loop.watch.has_new_passes or self._step.is_round_due

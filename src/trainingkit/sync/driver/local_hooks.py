@@ -14,6 +14,7 @@ from typing import Any
 
 import torch.distributed as dist
 from torch.nn.parallel import DistributedDataParallel
+from torch.optim import Optimizer
 
 from trainingkit.cluster.default_device import cpu_default_device
 from trainingkit.compat.ddp import ignored_names
@@ -85,6 +86,8 @@ class LocalHooks(Mode):
             model.optimizer.register_step_pre_hook(self._before_step),
             model.optimizer.register_step_post_hook(self._after_step),
         ]
+        if self._mode.correction is not None:
+            self._mode.correction.install()  # Its hook must follow `_before_step`.
         self.steps = StepCounter(model, self._on_step_end)
 
     def end_step(self, *, taken: bool, weight: float = 0.0) -> SyncStats:
@@ -223,9 +226,12 @@ class LocalHooks(Mode):
         self._model.after_write()
         self._state_dict.restore_copies()
 
-    def _before_step(self, *_: object) -> None:
-        if not self._mode.detached:
-            self._guard.check_writes()
+    def _before_step(self, optimizer: Optimizer, *_: object) -> None:
+        if self._mode.detached:
+            return
+        if self._mode.correction is not None:
+            self._mode.correction.measure_weights(optimizer)  # It shares the next line's wait for the GPU.
+        self._guard.check_writes()
 
     def _after_step(self, *_: object) -> None:
         if not self._mode.detached:

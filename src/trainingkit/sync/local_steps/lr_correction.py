@@ -113,7 +113,8 @@ class LrCorrection:
         self._sent_weight: float | None = None
         self._recent_weight = 0.0
         self._replica = replica
-        self._split_rms: float | None = None  # It stays None in a script, whose steps have no `begin_step`.
+        self._split_rms: Callable[[], float] | None = None  # It stays None in a script, which has no `begin_step`.
+        self._rms: dict[Optimizer, Callable[[], float]] = {}  # The measurements of the current step.
         self._equal_share = 1 / replica.count_replicas(group)
         self._share = self._equal_share
         self._next_share = self._share
@@ -143,16 +144,31 @@ class LrCorrection:
         }
 
     def begin_step(self, *, scales_mean: bool = False) -> None:
-        """Renew the hooks. A split replica also measures its weights, because its ranks must use the same factor.
+        """Renew the hooks, and measure the weights. The ranks of a split replica do that together, for equal factors.
 
         Args:
             scales_mean: Whether `find_mean_scale` follows the step.
         """
         self.install()
         if self._replica.is_split:
-            self._split_rms = self._replica.weight_rms(_list_trained(self._optimizers))
+            self._split_rms = self._replica.start_weight_rms(_list_trained(self._optimizers))
             if scales_mean:
                 self._observe_rates()
+        else:
+            for optimizer in self._optimizers:
+                self.measure_weights(optimizer)
+
+    def measure_weights(self, optimizer: Optimizer) -> None:
+        """Start measuring the weights that limit an optimizer's next correction. The model must hold its own weights.
+
+        If the caller waits for the GPU before the update, the correction then needs no wait of its own.
+        """
+        if not self._replica.is_split and _normalizing_groups(optimizer):
+            self._rms[optimizer] = self._replica.start_weight_rms(_list_trained([optimizer]))
+
+    def forget_weights(self) -> None:
+        """Drop the measurements of a step that has ended."""
+        self._rms = {}
 
     def remove(self) -> None:
         """Remove the hooks."""
@@ -168,7 +184,7 @@ class LrCorrection:
         # Local steps can end inside the closure of a step whose hook has already run.
         if self.is_paused or self not in corrections or any(correction._own_settings for correction in corrections):
             return
-        covered = {parameter for correction in corrections for parameter in correction._parameters}
+        covered = set[Tensor]().union(*(correction._parameters for correction in corrections))
         groups = [group for group in _normalizing_groups(optimizer) if covered.issuperset(_trained_weights(group))]
         max_lr = MAX_RELATIVE_LR * self._weight_rms(optimizer) if groups else 0.0
         for group in groups:
@@ -265,7 +281,8 @@ class LrCorrection:
         self._corrects_all_groups = not observed[1]
 
     def _weight_rms(self, optimizer: Optimizer) -> float:
-        return self._replica.weight_rms(_list_trained([optimizer])) if self._split_rms is None else self._split_rms
+        read = self._split_rms or self._rms.get(optimizer) or self._replica.start_weight_rms(_list_trained([optimizer]))
+        return read()
 
     def _receive_share(self) -> None:
         if self._sent_weight is not None:

@@ -161,6 +161,8 @@ class LocalMode(Mode):
             with self._costs.time_network_wait():
                 self.correction.step_done(weight, self._costs.report, exchanges=self.steps % self.spec.every.lag == 0)
         scale_mean = self.correction.find_mean_scale() if self.correction and scales_mean(self.spec) else None
+        if self.correction is not None:
+            self.correction.forget_weights()
         self.schedule.step_done(self.steps, scale_mean)
         if self.steps % self.spec.every.steps == 0:
             self.backlog.add_period(self.schedule.pull.backlog)
