@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+import zlib
 from collections.abc import Callable
 
 import pytest
@@ -55,6 +57,16 @@ def test_probe_is_independent_of_memory_layout() -> None:
     wide = torch.stack([values, values])[1]
     found = [probe(torch.optim.SGD([nn.Parameter(each)])) for each in (values, other, wide)]
     assert found[0] == found[1] == found[2]
+
+
+def test_probe_of_batched_tensors_is_the_checksum_that_journals_store() -> None:
+    tensors = [torch.randn(shape) for shape in [(9, 11), (), (0,), (300, 200), (64,), (65,), (3, 1000)]]
+    tensors.append(torch.randn(30, 7).T)
+    expected = 0
+    for tensor in tensors:
+        values = tensor.flatten().numpy()
+        expected = zlib.crc32(values[:: max(1, math.ceil(len(values) / 64))].tobytes(), expected)
+    assert probe(torch.optim.SGD(map(nn.Parameter, tensors)))[PARAMETERS] == expected
 
 
 def test_probe_covers_each_of_many_tensors() -> None:

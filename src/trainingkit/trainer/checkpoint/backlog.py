@@ -69,8 +69,13 @@ class Backlog:
             return True
         return self._gradients is not None and self._gap_steps < LASTING_GAP_STEPS
 
+    @property
+    def probes(self) -> bool:
+        """Whether `add` needs checksums from before the update of the step that has just exchanged its gradients."""
+        return self._gradients is not None and self._gradients.probes
+
     def listen(self, sync: JournalHooks, state: TrainState, ranks: int) -> bool:
-        """Start collecting a synchronizer's messages. Return whether `add` needs each step's optimizer checksums."""
+        """Start collecting a synchronizer's messages. Return whether `add` needs each step's hyperparameters."""
         self._gradients, self._rounds, self._switching, self._ranks = None, None, None, ranks
         self._gap_steps = 0
         with self._lock:

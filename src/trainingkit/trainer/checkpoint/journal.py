@@ -320,8 +320,11 @@ class MessageCollector(Protocol):
 
     aligns: bool
     """Whether a step's record holds buffers that are the same on all ranks."""
-    probes: bool
-    """Whether records need checksums of the state before each update."""
+
+    @property
+    def probes(self) -> bool:
+        """Whether the step that has just exchanged its gradients needs checksums of the state before its update."""
+        ...
 
     def take_messages(self, result: StepResult) -> StepMessages:
         """Return the messages since the previous call, and the values that a replay of this step needs."""
@@ -370,7 +373,6 @@ class GradientCollector:
     """Collects the compressed gradients of each step."""
 
     aligns = True
-    probes = True
 
     def __init__(
         self, sync: GradientMessages, model: nn.Module, rows: Collection[int], clip_norm: float | None
@@ -382,6 +384,11 @@ class GradientCollector:
         self._clip_norm = clip_norm
         self._pending: list[tuple[BucketMessages, dict[int, bytes]]] = []
         self.listen(True)
+
+    @property
+    def probes(self) -> bool:
+        """Whether the current step has sent compressed gradients. No other step can be replayed from checksums."""
+        return bool(self._pending) or self._is_frozen
 
     def take_messages(self, result: StepResult) -> StepMessages:
         """Return the messages since the previous call, with what a replay of this step needs."""

@@ -17,6 +17,7 @@ CRC-32 over 4 to 64 evenly spaced elements per tensor detects this, unless the c
 
 from __future__ import annotations
 
+import functools
 import hashlib
 import sys
 import zlib
@@ -27,7 +28,9 @@ import numpy as np
 import torch
 from torch.optim import Optimizer
 
-from trainingkit.device import HostCopy
+from trainingkit.compat.tensors import flatten_all
+from trainingkit.device import HostCopy, to_device
+from trainingkit.sync.batches import split_into_batches
 
 IGNORED_KEYS = ("params", "param_names", "lr", "initial_lr")
 """The learning rate is recorded separately, and `initial_lr` belongs to the scheduler."""
@@ -35,6 +38,8 @@ PLAIN = (type(None), bool, int, float, str)
 NUMBERS = (bool, int, float)
 MIN_SAMPLES, MAX_SAMPLES, TOTAL_SAMPLES = 4, 64, 4096
 """Elements sampled per tensor, and the total that is aimed for over all tensors."""
+CACHED_BATCHES = 256
+"""The number of differently composed batches of tensors whose sampled positions are kept."""
 PLAIN_TENSOR_TYPES = (torch.Tensor, torch.nn.Parameter)
 """DTensors and other subclasses are skipped, because their elements cannot be read individually."""
 MIN_PAGED_ELEMENTS = 100_000
@@ -177,8 +182,35 @@ def _copy_samples(values: Iterable[Any]) -> list[HostCopy]:
     max_count = min(MAX_SAMPLES, max(MIN_SAMPLES, TOTAL_SAMPLES // max(1, len(tensors))))
     by_kind: dict[tuple[torch.dtype, torch.device], list[torch.Tensor]] = {}
     for tensor in tensors:
-        by_kind.setdefault((tensor.dtype, tensor.device), []).append(sample_elements(tensor, max_count))
-    return [HostCopy(torch.cat(samples)) for samples in by_kind.values()]
+        by_kind.setdefault((tensor.dtype, tensor.device), []).append(tensor)
+    copies = []
+    for same_kind in by_kind.values():
+        samples = [_sample_batch(same_kind[span], max_count) for span in split_into_batches(same_kind)]
+        copies.append(HostCopy(torch.cat(samples)))
+    return copies
+
+
+def _sample_batch(tensors: list[torch.Tensor], max_count: int) -> torch.Tensor:
+    """Return the concatenated `sample_elements` of some tensors, with the same few operators for any number."""
+    if len(tensors) == 1:
+        return sample_elements(tensors[0], max_count)
+    sizes = tuple(map(torch.Tensor.numel, tensors))
+    return flatten_all(tensors).index_select(0, _list_positions(sizes, max_count, tensors[0].device))
+
+
+@functools.lru_cache(CACHED_BATCHES)
+def _list_positions(sizes: tuple[int, ...], max_count: int, device: torch.device) -> torch.Tensor:
+    """Return the positions of the samples in concatenated tensors of these sizes."""
+    positions = []
+    start = 0
+    for size in sizes:
+        positions.append(np.arange(start, start + size, _sample_stride(size, max_count)))
+        start += size
+    return to_device(torch.from_numpy(np.concatenate(positions)), device)
+
+
+def _sample_stride(elements: int, max_count: int) -> int:
+    return max(1, -(-elements // max_count))
 
 
 def _checksum(samples: Iterable[HostCopy], crc: int) -> int:
@@ -191,7 +223,7 @@ def _checksum(samples: Iterable[HostCopy], crc: int) -> int:
 def sample_elements(tensor: torch.Tensor, max_count: int) -> torch.Tensor:
     """Return up to `max_count` evenly spaced elements as a 1-D tensor, without copying the full tensor."""
     count = tensor.numel()
-    stride = max(1, -(-count // max_count))
+    stride = _sample_stride(count, max_count)
     if tensor.is_contiguous():
         return tensor.as_strided((-(-count // stride),), (stride,))
     places = torch.arange(0, count, stride, device=tensor.device)
