@@ -1,6 +1,7 @@
 """The variables that a script's loss changes are found, restored, and carried to another process."""
 
 from types import SimpleNamespace
+from unittest import mock
 
 import pytest
 import torch
@@ -53,6 +54,18 @@ def test_checks_and_a_resume_leave_the_sequence_of_losses_unchanged(source):
     resumed_loss, resumed_state = load(source)
     assert resumed_state.load_state_dict(state.state_dict()) == []
     assert [resumed_loss(), resumed_loss()] == [undisturbed(), undisturbed()]
+
+
+def test_variables_are_searched_again_only_after_a_change():
+    loss, state = load("def loss():\n if hasattr(loss, 'seen'):\n  loss.seen.append(1)")
+    with mock.patch.object(UserState, "_search", autospec=True, side_effect=UserState._search) as search:
+        state.back_up()
+        assert not search.called
+        loss.seen = []  # A callback may do this between two steps.
+        state.back_up()
+    loss()
+    state.restore()
+    assert loss.seen == []
 
 
 def test_constants_are_not_stored():

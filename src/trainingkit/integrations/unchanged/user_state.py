@@ -21,7 +21,7 @@ import itertools
 import operator
 import random
 from collections import defaultdict, deque
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterator, Mapping, Sized
 from types import CellType, CodeType, FunctionType, MethodType, ModuleType, SimpleNamespace
 from typing import Any, NamedTuple
 
@@ -133,6 +133,8 @@ class UserState:
         self.is_tool = False
         self._counters: list[str] = []
         self._searched_roots: list[Any] = []
+        self._tables: list[Sized] = []
+        self._table_sizes: list[int] = []
         self._trainer = trainer
         self._code = code
         self._variables: dict[str, Variable] = {}
@@ -148,8 +150,10 @@ class UserState:
         code = self._code
         changed = self._find_all_changes()
         roots = [code.loss, code.in_model, code.substep_callbacks, code.input_hooks]
-        # A tool reaches thousands of variables, and finding them would take a large part of a step.
-        if self.is_tool and roots == self._searched_roots and all(map(self._is_counter, changed)):
+        # Finding thousands of variables would take a large part of a step. The same search gives the same result,
+        # unless a variable has changed, or an object that it has visited has gained or lost an attribute.
+        is_same_search = roots == self._searched_roots and list(map(len, self._tables)) == self._table_sizes
+        if is_same_search and all(map(self._is_counter, changed)):
             self._backups |= {path: _Backup(self._variables[path].read()) for path in changed}
             return
         self._search()
@@ -185,6 +189,8 @@ class UserState:
         self.has_other_model = search.has_other_model
         self._variables = search.variables
         self._streams = search.streams
+        self._tables = search.list_tables()
+        self._table_sizes = list(map(len, self._tables))
         self.is_tool = belong_to_tool(search.followed_packages)
 
     def find_changes(self) -> list[str]:
@@ -371,6 +377,15 @@ class _VariableSearch:
                 self._visit(*self._waiting.popleft())
             for path, owner in self._owners:  # New functions may have named further attributes.
                 self._add_attributes(path, owner)
+
+    def list_tables(self) -> list[Sized]:
+        """Return the live dicts in which the search has looked for attributes."""
+        tables: list[Sized] = []
+        for _, owner in self._owners:
+            tables.append(vars(owner))
+            if isinstance(owner, nn.Module):
+                tables += [child_table(owner).keys(), parameter_table(owner).keys(), buffer_table(owner).keys()]
+        return tables
 
     @functools.cached_property
     def _trained_modules(self) -> set[nn.Module]:
