@@ -80,6 +80,36 @@ torch.Tensor.backward = backward
 
 
 @pytest.mark.long
+def test_the_last_backward_pass_exchanges_the_gradients_and_survives_a_lack_of_memory(tmp_path):
+    changes = """
+steps = []
+
+def run_out_of_memory(_gradients):
+    raise torch.OutOfMemoryError("CUDA out of memory.")
+
+def backward(loss, original=torch.Tensor.backward):
+    step = trainer.state.global_step + 1
+    node = torch.autograd.graph.get_gradient_edge(model.bert.embeddings.LayerNorm.weight).node
+    world = torch.distributed.group.WORLD  # `is_initialized` hides it from the script.
+    rank = 0 if world is None else world.rank()
+    fails = rank == 1 and step == 3 and step not in steps
+    steps.append(step)
+    with node.register_prehook(run_out_of_memory if fails else lambda _: None):
+        original(loss)
+    if rank == 0:
+        print("backward pass in step", step)
+
+torch.Tensor.backward = backward
+rows[0]["labels"][:3] = -100
+settings |= dict(per_device_train_batch_size=7, learning_rate=0.01, logging_steps=1, dataloader_drop_last=True)
+"""
+    losses, output = run(tmp_path, changes, "--workers", "2", "--set", "balance=off")
+
+    assert losses == pytest.approx(run(tmp_path, changes, plain=True)[0], rel=1e-4)
+    assert [output.count(f"backward pass in step {step}") for step in (2, 3, 4)] == [1, 2, 1]
+
+
+@pytest.mark.long
 def test_micro_batches_grow_again_after_a_passing_shortage(tmp_path):
     changes = f"""
 def limit_memory(_model, _args, inputs):

@@ -5,7 +5,8 @@ from __future__ import annotations
 import contextlib
 import inspect
 from collections import defaultdict
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from itertools import repeat
 from typing import Any
 
 RUN_EPOCH = "_run_epoch"
@@ -103,6 +104,12 @@ def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
             setattr(owner, name, previous)
         else:
             delattr(owner, name)
+
+
+def has_reentrant_checkpointing(modules: Iterable[Any]) -> bool:
+    """Return whether transformers may recompute any of these modules in a backward pass of its own."""
+    functions = set(map(dict.get, map(vars, modules), repeat("_gradient_checkpointing_func")))
+    return any(getattr(each, "keywords", {}).get("use_reentrant") is not False for each in functions - {None})
 
 
 def trl_names(trainer: Any) -> set[str]:

@@ -147,8 +147,7 @@ class Sync(LoopHooks, PolicyHooks, JournalHooks):
         """
         if self._module_cache.model is not self.module:
             self._module_cache = ModuleCache(self.module)
-        self._module_cache.changed()
-        gradients = [grad for parameter in self._module_cache.parameters if (grad := parameter.grad) is not None]
+        gradients = self._module_cache.list_gradients()
         try:
             tensor_norms = norms(gradients) if norm is None and scale == 1.0 and gradients else None
         except RuntimeError:  # the gradients are on several devices

@@ -53,7 +53,7 @@ from trainingkit.sync.modes import Mode
 from trainingkit.sync.modes.hidden import HiddenMode
 from trainingkit.sync.modes.local import LocalMode
 from trainingkit.sync.modes.synchronous import SynchronousMode
-from trainingkit.sync.parameters import parameter_names, trainable_by_name
+from trainingkit.sync.parameters import ignored_parameters, parameter_names, trainable_by_name
 from trainingkit.sync.protocols import GradientMessages, RoundMessages
 from trainingkit.sync.replica import SINGLE_RANK, Replica, SplitReplica
 from trainingkit.sync.script.steps import ScriptModel
@@ -445,9 +445,12 @@ class Synchronizer(Sync):
 
     def _find_unfrozen(self) -> list[nn.Parameter]:
         """Return the parameters that have become trainable since local steps began."""
-        trainable = {} if self.local is None else trainable_by_name(self.gradients.ddp.module)
-        covered = set(self._named.values())
-        return [parameter for parameter in trainable.values() if parameter not in covered]
+        if self.local is None:
+            return []
+        covered = set(map(id, self._named.values()))
+        others = [parameter for parameter in self._module_cache.list_trainable() if id(parameter) not in covered]
+        ignored = ignored_parameters(self.gradients.ddp.module) if others else set()
+        return [parameter for parameter in others if parameter not in ignored]
 
     def _has_unfrozen(self) -> bool:
         """Return whether any part of the model has such parameters. Only user code unfreezes any."""

@@ -13,8 +13,9 @@ from typing import Any
 import torch
 from torch import nn
 
-from trainingkit.compat.tensors import CrossEntropyNode
+from trainingkit.compat.tensors import CrossEntropyNode, local_tensor, multiply
 from trainingkit.core.errors import StepError
+from trainingkit.models.parameters import ModuleCache
 from trainingkit.sync.contract import Sync
 from trainingkit.trainer.batch import count_targets
 
@@ -110,7 +111,7 @@ class StepWeights:
     def __init__(self, sync: Sync, model: nn.Module, accumulate: int) -> None:
         self.total = 0.0
         self._loss_factor = sync.loss_factor
-        self._model = model
+        self._module_cache = ModuleCache(model)
         self._accumulate = accumulate
         self._plain_ranks = 0 if sync.weighs else sync.ranks
         self.weights_ranks = self._plain_ranks > 1
@@ -175,9 +176,9 @@ class StepWeights:
         self.previous_total = total / self._plain_ranks or 1.0
 
     def _scale_gradients(self, factor: float) -> None:
-        for parameter in self._model.parameters() if factor != 1.0 else ():
-            if parameter.grad is not None:
-                parameter.grad.mul_(factor)
+        if factor != 1.0:
+            gradients = list(map(local_tensor, self._module_cache.list_gradients()))
+            multiply(gradients, [factor] * len(gradients))
 
 
 def _describe_output(output: Any) -> str:

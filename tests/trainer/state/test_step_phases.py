@@ -152,6 +152,24 @@ def test_gradient_ready_time_is_measured_at_kernel_completion() -> None:
     gradients.close()
 
 
+def test_after_the_first_step_few_gradients_are_hooked_including_the_last() -> None:
+    model = torch.nn.Sequential(*(torch.nn.Linear(2, 2, bias=False) for _ in range(100)))
+    seen: list[torch.Tensor] = []
+    gradients = GradientClock(model, PhaseClock(), seen.append)
+
+    def step() -> None:
+        gradients.update_hooks()
+        seen.clear()
+        model(torch.ones(1, 2)).sum().backward()
+
+    for first_trained in (0, 3):
+        model[:first_trained].requires_grad_(False)
+        step()
+        step()
+        assert 8 <= len(seen) <= 16
+        assert seen[-1] is model[first_trained].weight
+
+
 def step_records(folder: Path, rank: int) -> list[StepRecord]:
     return [r for r in read_records(RunFolder(folder).metrics(rank))[0] if isinstance(r, StepRecord)]
 

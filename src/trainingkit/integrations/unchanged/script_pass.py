@@ -19,11 +19,14 @@ from trainingkit.integrations.unchanged.batches import MicroBatch
 from trainingkit.integrations.unchanged.rollouts import is_online
 from trainingkit.integrations.unchanged.settings import refusal
 from trainingkit.integrations.unchanged.state import diverted_metrics, preserved_attributes
-from trainingkit.integrations.unchanged.user_code import UserCode
+from trainingkit.integrations.unchanged.user_code import UserCode, is_library_code, package_of
 from trainingkit.integrations.unchanged.user_state import UserState
 from trainingkit.models.parameters import ModuleCache
 from trainingkit.trainer.state.buffers import ModelBuffers
 from trainingkit.trainer.state.rng import preserved_random_state
+
+PLAIN_STEPS = frozenset(("Trainer", "SFTTrainer", "DPOTrainer", "KTOTrainer", "RewardTrainer"))
+"""The classes whose `training_step` does nothing after backward."""
 
 
 class ScriptPass:
@@ -46,6 +49,7 @@ class ScriptPass:
         self.is_repeatable: bool | None = None
         self._trained = ModuleCache(trained)
         self._is_online = is_online(trainer)
+        self._ends_with_backward = _ends_with_backward(type(trainer))
 
     @property
     def parameters(self) -> list[nn.Parameter]:
@@ -56,7 +60,22 @@ class ScriptPass:
     @property
     def gradients(self) -> list[Tensor]:
         """The gradients that the parameters hold now."""
-        return [each.grad for each in self.parameters if each.grad is not None]
+        return self._trained.list_gradients()
+
+    @property
+    def may_defer_backward(self) -> bool:
+        """Whether backward may run after `training_step` has returned, and send each gradient when it first arrives."""
+        trainer = self.trainer
+        accelerator = trainer.accelerator
+        if self.code.takes_part or not self._ends_with_backward or not is_library_code(accelerator.backward):
+            return False
+        if accelerator.scaler is not None or accelerator.gradient_accumulation_steps != 1:  # It scales the loss.
+            return False
+        if getattr(trainer.args, "activation_offloading", False):  # TRL frees the activations when the step returns.
+            return False
+        self._trained.changed()
+        # Its nested passes reach a parameter once for each call of a layer, and the savings vary the number of calls.
+        return not private.has_reentrant_checkpointing(self._trained.modules)
 
     def clear_gradients(self) -> None:
         """Set all gradients to None."""
@@ -126,6 +145,12 @@ class ScriptPass:
         finally:
             buffers.restore()
             self.state.restore()
+
+
+def _ends_with_backward(kind: type) -> bool:
+    """Return whether a class's `training_step` is known to call backward once, and then only to return that loss."""
+    owners = [each for each in kind.__mro__ if "training_step" in vars(each)]
+    return all(package_of(each) in ("transformers", "trl") and each.__name__ in PLAIN_STEPS for each in owners)
 
 
 def _refuse_update(*_: object) -> None:

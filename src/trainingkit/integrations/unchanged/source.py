@@ -1,7 +1,8 @@
 """The `GradientSource` of a Trainer script, which runs `training_step` on this worker's share of a step.
 
 It leaves the mean gradient of the share in `.grad`. The step (`trainer/loop/step.py`) then averages over the workers,
-clips and updates.
+clips and updates. If only the libraries' code runs in the passes, the last backward pass of a synchronous step is
+deferred to the exchange, which then overlaps with it.
 
 Each worker's `_Report` on its passes shows whether all had the same plan, and whether dividing the step has affected
 user code. If there is a problem, the workers remove its cause. They read the reports at one of three times:
@@ -136,6 +137,8 @@ class TrainerSource:
         self._losses: list[tuple[float, Tensor]] = []
         self._recorders: list[tuple[Part, OutputRecorder]] = []
         self._pending_weight = 1.0
+        self._deferred_loss: Tensor | None = None
+        self._passes_s: float | None = None  # Their time so far, if the last backward pass is deferred.
         self._own_randomness = contextlib.ExitStack()
         self._remedy: Callable[[], object] | None = None
         self._has_backup = False
@@ -204,6 +207,8 @@ class TrainerSource:
         self._losses = []
         self._recorders = []
         self._pending_weight = 1.0
+        self._deferred_loss = None
+        self._passes_s = None
         randomness = self._group.own_randomness((self._trainer.args.seed,), rotation=self._planner.rotation)
         self._own_randomness.enter_context(randomness)
         self._passes_began_s = time.perf_counter()
@@ -244,16 +249,23 @@ class TrainerSource:
         self._read_losses()
         self._own_randomness.close()
         samples = sum(len(part.indices) for part in plan.parts)
-        tokens = sum(plan.micro_batches[part.number].cost(part.indices) for part in plan.parts)
-        if not self._group.is_alone:
-            self.pace.record(time.perf_counter() - self._passes_began_s, tokens)
+        tokens = self._count_tokens()
+        passes_s = time.perf_counter() - self._passes_began_s
+        if self._deferred_loss is not None:
+            self._passes_s = passes_s
+        elif not self._group.is_alone:
+            self.pace.record(passes_s, tokens)
         if scaler is not None:
             self._adapt_loss_scale(scaler, loss_scale)
         if plan.is_guarded or plan.digest is not None:
             with self._timed():
                 self._report_passes()
         share = max(1, samples) / sum(each.size for each in plan.micro_batches)
-        self._scale_gradients(self._pending_weight / share / loss_scale)
+        factor = self._pending_weight / share / loss_scale
+        self._scale_gradients(factor)
+        if self._deferred_loss is not None:
+            self._accumulator.totals.deferred_loss = self._deferred_loss * factor
+            self._deferred_loss = None
         if self._splitter.has_batch_norm and self._group.is_synchronous:
             self._accumulator.buffers.align()
         finite = [each.loss for each in self.results if math.isfinite(each.loss)]
@@ -264,6 +276,9 @@ class TrainerSource:
         if self._accumulator.kind.is_hidden:  # It sends the gradient as it is before clipping.
             self._on_own_gradient()
         return True
+
+    def _count_tokens(self) -> int:
+        return sum(self._plan.micro_batches[part.number].cost(part.indices) for part in self._plan.parts)
 
     def _count_flops(self) -> float:
         """Return the model FLOPs of this worker's samples, or NaN if they are unknown."""
@@ -279,11 +294,27 @@ class TrainerSource:
             flops += sum(rows[index] for index in part.indices)
         return flops
 
-    def confirm(self) -> bool:
+    def confirm(self, grad_norm: float) -> bool:
         """Return whether the step may be applied, given the reports that were sent beside its exchange."""
         if not (self._group.is_synchronous or self._accumulator.kind.is_hidden):
             self._on_own_gradient()
-        return self._reports is None or self._accept(self._reports.values())
+        if self._passes_s is not None and not self._accumulator.totals.memory_error:
+            self.pace.record(self._passes_s + self._accumulator.backward_s, self._count_tokens())
+        is_valid = self._reports is None or self._accept(self._reports.values())
+        if math.isfinite(grad_norm) or not self._accumulator.can_exchange_in_backward:
+            return is_valid
+        return not self._recover_deferred_pass() and is_valid
+
+    def _recover_deferred_pass(self) -> bool:
+        """Return whether any worker has sent NaN for lack of memory, and shrink its passes. All workers call it."""
+        failure = self._accumulator.totals.memory_error
+        if not any(self._group.gather(bool(failure))):
+            return False
+        self._planner.require_agreement()
+        if failure:
+            part = self._pieces[-1]
+            self._reduce_memory(self._plan.micro_batches[part.number], part, failure)
+        return True
 
     def review_late(self, rows: Sequence[Any], step: int) -> None:
         """Verify a step that is already applied, given each worker's `late_report`. All workers call it."""
@@ -308,6 +339,7 @@ class TrainerSource:
         """Return to the random sequence that all workers share."""
         self._own_randomness.close()
         self._remedy = None
+        self._deferred_loss = None
         self._reports = None
         self._recorders = []
 
@@ -380,11 +412,14 @@ class TrainerSource:
         samples = micro_batches[part.number]
         logs: list[dict[str, Any]] = []
         trainer.accelerator.sync_gradients = part.number == len(micro_batches) - 1
-        timed_backward = self._accumulator.clock.nested("forward", "backward")(trainer.accelerator.backward)
+        backward = self._accumulator.clock.nested("forward", "backward")(trainer.accelerator.backward)
         with contextlib.ExitStack() as stack:
             stack.enter_context(self._timed())
-            stack.enter_context(self._accumulator.external_backward())
-            stack.enter_context(private.replaced(trainer.accelerator, "backward", timed_backward))
+            if self._defers_backward(part):
+                backward = partial(self._defer_backward, backward)
+            else:
+                stack.enter_context(self._accumulator.external_backward())
+            stack.enter_context(private.replaced(trainer.accelerator, "backward", backward))
             metrics = stack.enter_context(diverted_metrics(trainer))
             if self._plan.is_guarded:
                 stack.enter_context(private.replaced(trainer, "log", partial(_defer_log, logs)))
@@ -398,6 +433,24 @@ class TrainerSource:
         weighted: Any = {name: (value, samples.metric_weight(name, part.indices)) for name, value in metrics.items()}
         fraction = len(part.indices) / sum(each.size for each in micro_batches)
         self.results.append(PartResult(part.number, fraction, math.nan, weighted, logs))
+
+    def _defers_backward(self, part: Part) -> bool:
+        """Return whether a part's backward pass is left to the exchange, after whose start nothing can start over."""
+        if part is not self._pieces[-1] or self._group.is_alone or not self._group.is_synchronous:
+            return False
+        if self._splitter.has_batch_norm:  # `finish` overwrites the statistics, which the graph has saved.
+            return False
+        if self._plan.is_guarded:
+            return False
+        return self._accumulator.can_exchange_in_backward and self._pass.may_defer_backward
+
+    def _defer_backward(self, backward: Callable[[Tensor], None], loss: Tensor) -> None:
+        if loss.requires_grad and loss.dtype == torch.float32:
+            self._deferred_loss = loss
+            return
+        # A loss in 16 bits would round this worker's weight, and one without a graph gets the plain script's error.
+        with self._accumulator.external_backward():
+            backward(loss)
 
     def _end_substep(self, part: Part) -> None:
         """Call the callbacks after this worker's last part of a micro-batch, unless that ends the step."""

@@ -84,8 +84,9 @@ class BucketShape:
     def from_ddp_bucket(bucket: GradBucket, names: Mapping[Any, str]) -> BucketShape:
         """Return the shape of a DDP bucket."""
         parameters = bucket.parameters()
-        sizes = {names[p]: p.numel() for p in parameters}
-        return BucketShape(tuple(names[p] for p in parameters), sizes, bucket.buffer().element_size())
+        key = tuple(map(names.__getitem__, parameters))
+        sizes = dict(zip(key, map(torch.Tensor.numel, parameters), strict=True))
+        return BucketShape(key, sizes, bucket.buffer().element_size())
 
 
 class _PartPlan(NamedTuple):

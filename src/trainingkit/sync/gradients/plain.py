@@ -51,7 +51,7 @@ class PlainDDP(Sync):
 
     @property
     def _sent_bytes_per_step(self) -> int:
-        dense_bytes = sum(p.numel() * p.element_size() for p in self._ddp.parameters() if p.requires_grad)
+        dense_bytes = sum(p.numel() * p.element_size() for p in self._module_cache.list_trainable())
         return round(ring_bytes(dense_bytes, self.ranks))
 
     def micro_batch(self, *, last: bool) -> contextlib.AbstractContextManager[object]:

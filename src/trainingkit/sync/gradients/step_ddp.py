@@ -24,8 +24,10 @@ import contextlib
 import logging
 import math
 import warnings
-from collections import Counter
+import weakref
+from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Any
 
@@ -44,10 +46,13 @@ from trainingkit.compat.ddp import (
     rebuild_reducer,
 )
 from trainingkit.compat.modules import suspended_gradient_hooks
+from trainingkit.compat.tensors import copy_by_dtype
 from trainingkit.device import Event, record_stream
+from trainingkit.models.parameters import ModuleCache
 from trainingkit.sync.alignment import align_model, align_tensors
+from trainingkit.sync.batches import batch_elements
 from trainingkit.sync.footprint import bucket_size_mb
-from trainingkit.sync.parameters import parameter_names, trainable_elements, trainable_parameters
+from trainingkit.sync.parameters import parameter_names, trainable_elements
 
 UNUSED_PARAMETERS_WARNING = "find_unused_parameters=True was specified"
 """The start of DDP's warning against `find_unused_parameters=True`, which `wrap_in_ddp` sets on purpose."""
@@ -118,11 +123,12 @@ class StepDDP(VectorsLastDDP):
         super().__init__(*args, **settings)
         self._aligned = set(self.module.parameters())
         self._nodes: dict[nn.Parameter, Node] = {}
-        self._times_reached: Counter[nn.Parameter] = Counter()
+        self._visits: dict[int, int] = {}  # How often backward has reached a parameter, by its `id`.
         self._overlaps: bool | None = None
         self._exchange_open = False
         self._warning_filtered = False
-        self._count_visits(trainable_parameters(self.module))
+        self._module_cache = ModuleCache(self.module)
+        self._count_visits(self._module_cache.list_trainable())
 
     def forward(self, *inputs: Any, **kwargs: Any) -> Any:
         """Call the wrapped model directly."""
@@ -144,13 +150,13 @@ class StepDDP(VectorsLastDDP):
                 if loss.requires_grad:
                     loss.backward()
         else:
-            self._times_reached.clear()
+            self._visits.clear()
             with self._views.accumulating():
                 if loss.requires_grad:
                     loss.backward()
-            self._overlaps = None if self._overlaps is None and not self._times_reached else self._reached_once
+            self._overlaps = None if self._overlaps is None and not self._visits else self._reached_once
             self._expect(trainable)
-        missing = [parameter for parameter in trainable if parameter not in self._times_reached]
+        missing = self._list_unreached(trainable)
         if missing:
             self.ready(dict.fromkeys(missing, Event(missing[0].device)))
         self._exchange_open = False
@@ -159,9 +165,13 @@ class StepDDP(VectorsLastDDP):
         """Return the context for a plain `Tensor.backward`, whose gradients `exchange` sends later."""
         return self._views.accumulating()
 
+    def forget_earlier_passes(self) -> None:
+        """Count only the parameters that have a gradient as used. A discarded pass may have reached others."""
+        forget_used_parameters(self)
+
     def exchange(self) -> None:
         """Exchange the gradients that the parameters hold now."""
-        forget_used_parameters(self)  # A discarded pass may have reached parameters that have no gradient now.
+        self.forget_earlier_passes()
         self.expect()
         with suspended_gradient_hooks(self._nodes, keep=_is_own_hook):  # A script's hooks have already run.
             self.complete()
@@ -172,7 +182,7 @@ class StepDDP(VectorsLastDDP):
         trainable = self._trainable_now()
         if not self._exchange_open:
             self._expect(trainable)
-        missing = [parameter for parameter in trainable if parameter not in self._times_reached]
+        missing = self._list_unreached(trainable)
         if missing:
             NanGradients.apply(*missing).backward()
         self._exchange_open = False
@@ -199,7 +209,7 @@ class StepDDP(VectorsLastDDP):
 
     def complete(self) -> None:
         """Finish the exchange by marking all remaining parameters as ready."""
-        missing = [each for each in trainable_parameters(self.module) if each not in self._times_reached]
+        missing = self._list_unreached(self._module_cache.list_trainable())
         if missing:
             self.ready(dict.fromkeys(missing, Event(missing[0].device)))
 
@@ -220,11 +230,14 @@ class StepDDP(VectorsLastDDP):
     @property
     def _reached_once(self) -> bool:
         """Whether every backward pass so far reached each parameter at most once."""
-        return self._overlaps is not False and max(self._times_reached.values()) == 1
+        return self._overlaps is not False and max(self._visits.values()) == 1
+
+    def _list_unreached(self, parameters: Sequence[nn.Parameter]) -> list[nn.Parameter]:
+        return [parameter for parameter in parameters if id(parameter) not in self._visits]
 
     def _expect(self, trainable: Sequence[nn.Parameter]) -> None:
         """Make DDP wait for these parameters and treat all others as unused."""
-        self._times_reached.clear()
+        self._visits.clear()
         self._exchange_open = True
         with torch.enable_grad():
             output = MarkReady.apply(*trainable)
@@ -238,7 +251,7 @@ class StepDDP(VectorsLastDDP):
 
     def _trainable_now(self) -> list[nn.Parameter]:
         """Return the trainable parameters. If some are new, copy them from rank 0 and rebuild DDP's reducer."""
-        trainable = trainable_parameters(self.module)
+        trainable = self._module_cache.list_trainable()
         new = [parameter for parameter in trainable if parameter not in self._nodes]
         if new:
             if added := [parameter for parameter in new if parameter not in self._aligned]:
@@ -253,7 +266,7 @@ class StepDDP(VectorsLastDDP):
         """Count how often backward reaches each parameter. The autograd nodes are stored to keep them alive."""
         for parameter in parameters:
             node = get_gradient_edge(parameter).node
-            node.register_hook(partial(_count_visit, self._times_reached, parameter))
+            node.register_hook(partial(_count_visit, self._visits, id(parameter)))
             self._nodes[parameter] = node
 
 
@@ -271,12 +284,20 @@ def send_nan_gradients(module: nn.Module) -> None:
     module.send_nan()
 
 
+@dataclass
+class _GradientBatch:
+    """Parameters whose gradients are still outside their buckets, and their total size."""
+
+    parameters: list[nn.Parameter] = field(default_factory=list)
+    elements: int = 0
+
+
 class BucketViews:
     """Keeps gradients in the buckets of one reducer, so that a rank holds them only once.
 
     With `gradient_as_bucket_view`, DDP moves a gradient into its bucket when it is exchanged. Under `no_sync`, which
     covers gradient accumulation and local steps, all gradients would still exist beside the buckets. The hooks of this
-    class move them there.
+    class move them there, a bounded batch at a time.
 
     Args:
         build_reducer: Is called once. A new reducer replaces existing gradients with views of its buckets, which is
@@ -295,16 +316,53 @@ class BucketViews:
         finally:
             for parameter in missing:
                 parameter.grad = None
+        self._unhooked = list(self._views)
+        self._hooks = contextlib.ExitStack()
+        weakref.finalize(self, self._hooks.close)  # The autograd nodes outlive a reducer.
+        self._movable: dict[int, nn.Parameter] = {}
+        self._batches: defaultdict[torch.device, _GradientBatch] = defaultdict(_GradientBatch)
 
     @contextlib.contextmanager
     def accumulating(self) -> Iterator[None]:
         """Move each new gradient into its bucket during a backward pass that exchanges nothing."""
-        with contextlib.ExitStack() as hooks:
-            for parameter, view in self._views.items():
-                if parameter.grad is None and parameter.requires_grad:
-                    node = get_gradient_edge(parameter).node
-                    hooks.enter_context(node.register_hook(partial(_move_grad_into_bucket, parameter, view)))
+        self._add_hooks()
+        self._movable = {id(parameter): parameter for parameter in self._views if parameter.grad is None}
+        try:
             yield
+            for batch in self._batches.values():
+                self._move(batch.parameters)
+        finally:
+            self._movable = {}
+            self._batches.clear()
+
+    def _add_hooks(self) -> None:
+        """Hook the parameters when they are first accumulated. A frozen one has no autograd node to hook yet."""
+        for parameter in self._unhooked:
+            if parameter.requires_grad:
+                hook = partial(_after_gradient, weakref.ref(self), id(parameter))
+                self._hooks.enter_context(get_gradient_edge(parameter).node.register_hook(hook))
+        self._unhooked = [parameter for parameter in self._unhooked if not parameter.requires_grad]
+
+    def after_gradient(self, parameter_id: int) -> None:
+        """Note a new gradient. Each device has its own batch, because it has its own autograd thread."""
+        parameter = self._movable.get(parameter_id)
+        if parameter is None or parameter.grad is None:
+            return
+        del self._movable[parameter_id]
+        device = parameter.device
+        batch = self._batches[device]
+        batch.parameters.append(parameter)
+        batch.elements += parameter.numel()
+        if batch.elements >= batch_elements(parameter):
+            self._move(self._batches.pop(device).parameters)
+
+    @torch.no_grad()
+    def _move(self, parameters: Iterable[nn.Parameter]) -> None:
+        gradients = {each: grad for each in parameters if (grad := each.grad) is not None and not grad.is_sparse}
+        views = [self._views[parameter] for parameter in gradients]
+        copy_by_dtype(list(gradients.values()), views)
+        for parameter, view in zip(gradients, views, strict=True):
+            parameter.grad = view
 
     @contextlib.contextmanager
     def separating(self, parameters: Iterable[nn.Parameter]) -> Iterator[None]:
@@ -317,9 +375,9 @@ class BucketViews:
             yield
 
 
-def _move_grad_into_bucket(parameter: nn.Parameter, view: torch.Tensor, *_gradients: object) -> None:
-    if parameter.grad is not None and parameter.grad is not view and not parameter.grad.is_sparse:
-        parameter.grad = view.copy_(parameter.grad)
+def _after_gradient(reference: weakref.ref[BucketViews], parameter_id: int, _inputs: object, _outputs: object) -> None:
+    if (views := reference()) is not None:
+        views.after_gradient(parameter_id)
 
 
 def _move_grad_out_of_bucket(parameter: nn.Parameter, _gradients: object) -> None:
@@ -380,8 +438,8 @@ def _wait_for(event: Event, parameter: nn.Parameter, _gradients: object) -> None
         record_stream(parameter.grad)  # DDP frees it after copying it into the bucket
 
 
-def _count_visit(visit_counts: Counter[nn.Parameter], parameter: nn.Parameter, *_gradients: Any) -> None:
-    visit_counts[parameter] += 1
+def _count_visit(visits: dict[int, int], parameter_id: int, _inputs: object, _outputs: object) -> None:
+    visits[parameter_id] = visits.get(parameter_id, 0) + 1
 
 
 def _may_be_reentrant(loss: torch.Tensor) -> bool:

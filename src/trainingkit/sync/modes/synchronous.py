@@ -170,7 +170,8 @@ class SynchronousMode(Mode):
         self.detached = False
         self.names = parameter_names(ddp.module)
         self.step_tracker = StepTracker()
-        self._gradients = GradientTracker(ScriptModel(ddp.module), ddp, self.step_tracker)
+        is_driven = isinstance(ddp, StepDDP)  # Its loop calls `begin`.
+        self._gradients = GradientTracker(ScriptModel(ddp.module), ddp, self.step_tracker, is_asked_first=is_driven)
         self.exchange_check = ExchangeCheck(ddp, self.step_tracker, max_lead)
         self.unfreeze_watcher = UnfreezeWatcher(ddp, self.step_tracker, partial(self._on_reducer_rebuilt, plain_steps))
         self._clock = StageClock()
@@ -418,6 +419,8 @@ class SynchronousMode(Mode):
         exempt = self._codecs.exempt
         exchange = self._codecs.exchange
         self._buckets.release()
+        if not self._exchange.is_open:
+            self._gradients.forget_exchange()
         placement = self._placement.choose_for_rounds()
         return RoundTransport(
             matrices or self._codecs.find(codec),
@@ -498,7 +501,7 @@ class SynchronousMode(Mode):
             before_ddp_waits(partial(GROUP_SOCKETS.wait_for_group, ddp_process_group(self.ddp)))
         incomplete = isinstance(self.ddp, StepDDP) and not bucket.is_last()
         self._exchange.needs_unused = not incomplete and (self._exchange.adds_residuals or not self._is_plain)
-        if any(parameter not in self.names for parameter in bucket.parameters()):
+        if not all(map(self.names.__contains__, bucket.parameters())):
             self.register_new_parameters()
         shape = BucketShape.from_ddp_bucket(bucket, self.names)
         if self._resumed is not None and self._resumed.must_regroup(bucket, shape):

@@ -32,6 +32,8 @@ BeforeGradient = Callable[[nn.Parameter], None]
 
 SCALER_FRAMES = 16
 """Number of stack frames above `optimizer.step` that are searched for a GradScaler."""
+HOOKED_EXCHANGES = 8
+"""The number of exchanges for which a `GradientTracker` keeps its hooks after it has last needed them."""
 
 
 class ScriptModel:
@@ -177,14 +179,25 @@ class GradientTracker(StepListener):
 
     All other gradients count as applied. That covers manual updates, closures and gradients that the script combines.
 
+    A hook on each parameter sees its gradient just before the next backward pass. Most loops apply all gradients before
+    their next forward pass, and get no such hooks.
+
     Args:
         entry: The module that the script calls, which may be a wrapper of `model.module`.
         counter: Is told of forward passes, backward passes and steps.
+        is_asked_first: Whether the loop calls `find_discarded` before its next backward pass, and needs no hooks.
     """
 
     def __init__(
-        self, model: ScriptModel, entry: nn.Module, steps: StepTracker, counter: StepCounter | None = None
+        self,
+        model: ScriptModel,
+        entry: nn.Module,
+        steps: StepTracker,
+        counter: StepCounter | None = None,
+        *,
+        is_asked_first: bool = False,
     ) -> None:
+        self._is_asked_first = is_asked_first
         self._model = model
         self._steps = steps
         self._counter = counter
@@ -203,6 +216,9 @@ class GradientTracker(StepListener):
         self._reached_again: set[nn.Parameter] = set()
         self._passed_through = False
         self._handles: list[RemovableHandle] = []
+        self._hooked: set[nn.Parameter] = set()
+        self._hooked_exchanges = 0  # The number of exchanges until the hooks are removed, or 0.
+        self._has_seen_forward = False
         steps.add(self, entry)
         self.track_new_parameters()
 
@@ -210,17 +226,13 @@ class GradientTracker(StepListener):
         """Start tracking parameters that were added or unfrozen since the last call."""
         new = {p: name for p, name in self._model.names().items() if p.requires_grad and p not in self._names}
         self._names |= new
-        # DDP's reducer holds the parameters where the garbage collector cannot see it, so their hooks must be weak.
-        self._handles += self._model.hook_gradients(list(new), weak_hook(self._before_gradient))
-        if self._counter is not None:
-            after_gradient = weak_hook(self._after_gradient)
-            self._handles += [parameter.register_post_accumulate_grad_hook(after_gradient) for parameter in new]
+        if self._is_always_hooked or self._hooked_exchanges:
+            self._add_hooks(list(new))
 
     def close(self) -> None:
         """Stop listening, and remove the gradient hooks."""
         self._steps.remove(self)
-        for handle in self._handles:
-            handle.remove()
+        self._remove_hooks()
 
     def mark_exchanged(self) -> None:
         """Record the gradients that an exchange has just written."""
@@ -229,6 +241,20 @@ class GradientTracker(StepListener):
         self._exchanged = {p: _Exchanged(_grad_data_ptr(p), version(p)) for p in self._names if p.grad is not None}
         self._passed_through = self._input_has_graph and self._has_own_passes
         self._has_own_passes |= not self._input_has_graph
+        if not self._has_seen_forward:  # The pass was compiled or has bypassed the entry, and so may the next one.
+            self._keep_hooks()
+        elif self._hooked_exchanges:
+            self._hooked_exchanges -= 1
+            if not self._hooked_exchanges:
+                self._remove_hooks()
+        self._has_seen_forward = False
+
+    def forget_exchange(self) -> None:
+        """Stop following the gradients of the last exchange, because its step has ended and local steps begin."""
+        self._exchanged = {}
+        if self._hooked_exchanges:
+            self._hooked_exchanges = 0
+            self._remove_hooks()
 
     def find_discarded(self) -> set[str]:
         """Return the names of the parameters whose last exchanged gradient was discarded."""
@@ -242,6 +268,9 @@ class GradientTracker(StepListener):
         """Record whether an input has an autograd graph, in which case backward continues into another model."""
         if not torch.compiler.is_compiling():
             self._input_has_graph = any(isinstance(value, torch.Tensor) and not value.is_leaf for value in inputs)
+            self._has_seen_forward = True
+            if not self._applied.issuperset(self._exchanged):
+                self._keep_hooks()
         if self._counter is not None and module.training:
             self._counter.on_forward()
 
@@ -250,8 +279,11 @@ class GradientTracker(StepListener):
         parameters = [p for group in optimizer.param_groups for p in group["params"] if p in self._names]
         self._stepping[id(optimizer)] = parameters
         given = [parameter for parameter in parameters if parameter in self._exchanged and parameter.grad is not None]
-        # Checking for zeros would make every step wait for the GPU.
-        if all(parameter.is_cpu for parameter in given) and _are_clear(given):
+        if not given:
+            return
+        # Checking for zeros would make every step wait for the GPU. On a CPU, the smallest gradient usually decides.
+        smallest = min(given, key=torch.Tensor.numel)
+        if smallest.is_cpu and _are_clear([smallest]) and all(each.is_cpu for each in given) and _are_clear(given):
             return
         self._applied.update(given)
         self._ever_applied.update(given)
@@ -263,6 +295,33 @@ class GradientTracker(StepListener):
         if self._counter is not None and optimizer is self._model.optimizer:
             self._last_accumulated = None
             self._counter.on_optimizer_step()
+
+    @property
+    def _is_always_hooked(self) -> bool:
+        """Whether a counter needs every backward pass, or FSDP may prepare a pass before a hook could be added."""
+        return self._counter is not None or self._model.is_sharded
+
+    def _keep_hooks(self) -> None:
+        if self._is_always_hooked or self._is_asked_first:
+            return
+        # A GAN freezes its discriminator for a while, and a frozen parameter cannot get a hook.
+        self._add_hooks([each for each in self._names if each not in self._hooked and each.requires_grad])
+        self._hooked_exchanges = HOOKED_EXCHANGES
+
+    def _add_hooks(self, parameters: Sequence[nn.Parameter]) -> None:
+        if not parameters:
+            return
+        self._hooked.update(parameters)
+        # DDP's reducer holds the parameters where the garbage collector cannot see it, so their hooks must be weak.
+        self._handles += self._model.hook_gradients(parameters, weak_hook(self._before_gradient))
+        if self._counter is not None:
+            after_gradient = weak_hook(self._after_gradient)
+            self._handles += [parameter.register_post_accumulate_grad_hook(after_gradient) for parameter in parameters]
+
+    def _remove_hooks(self) -> None:
+        self._hooked = set()
+        while self._handles:
+            self._handles.pop().remove()
 
     def _find_unapplied(self) -> list[nn.Parameter]:
         if self._script_combines:

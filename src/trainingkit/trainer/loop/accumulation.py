@@ -14,11 +14,14 @@ from typing import Any, Protocol
 
 import torch
 
+from trainingkit.cluster.default_device import script_default_device
+from trainingkit.core.errors import is_out_of_memory
 from trainingkit.device import HostCopy
 from trainingkit.sync.contract import NULL_CONTEXT, Sync
 from trainingkit.sync.control import detect_lost_peers
 from trainingkit.sync.gradients.step_ddp import StepDDP
 from trainingkit.sync.script.loop_checks import check_weight
+from trainingkit.trainer.balance.balancer import free_memory
 from trainingkit.trainer.batch import batch_bytes
 from trainingkit.trainer.loop.faults import GradientNorm
 from trainingkit.trainer.loop.step_kinds import SynchronousStep
@@ -59,7 +62,7 @@ class GradientSource[Part](Protocol):
         """Return whether the step's gradient is complete, or raise `StartOver`."""
         ...
 
-    def confirm(self) -> bool:
+    def confirm(self, grad_norm: float, /) -> bool:
         """Return whether the clipped gradient is valid. If not, all ranks must say so, and the step is repeated."""
         ...
 
@@ -81,6 +84,8 @@ class StepTotals:
         is_exchanged: Whether the last backward pass has already exchanged the gradients.
         in_fp16: Whether the source has applied fp16 autocast of its own.
         inputs: The micro-batches, if they are kept for a retry.
+        deferred_loss: A loss whose backward pass completes the gradient, and is left to the exchange.
+        memory_error: The first line of the error if that pass has run out of memory. All ranks then get NaN.
     """
 
     losses: list[torch.Tensor] = field(default_factory=list)
@@ -92,6 +97,8 @@ class StepTotals:
     in_fp16: bool = False
     inputs: list[MicroBatch] = field(default_factory=list)
     input_bytes: int = 0
+    deferred_loss: torch.Tensor | None = None
+    memory_error: str = ""
 
     def keep_for_retry(self, micro_batch: MicroBatch) -> None:
         """Add a micro-batch to `inputs`, or drop them all once they exceed `MAX_RETRY_BYTES`."""
@@ -142,10 +149,11 @@ class Accumulator:
         self._in_backward = False
         self._is_last_backward = False
         self._backward_began: Any = None
+        self._last_gradient: Any = None
         self._gradient_clock: GradientClock | None = None
         if sync.ranks > 1:
             on_gradient = self._on_gradient if session.is_elastic or measures_own_norm else None
-            self._gradient_clock = GradientClock(state.model, state.clock, on_gradient)
+            self._gradient_clock = GradientClock(state.model, state.clock, on_gradient, watches_all=measures_own_norm)
 
     def run(self, source: GradientSource[Any]) -> bool:
         """Accumulate the source's micro-batches, and return whether the step's gradient is complete."""
@@ -162,13 +170,25 @@ class Accumulator:
 
     def exchange(self) -> None:
         """Average the accumulated gradient over the ranks, or in a local or hidden step over those of this replica."""
-        if not self.totals.is_exchanged:
+        if self.totals.deferred_loss is not None:
+            self._exchange_in_backward()
+        elif not self.totals.is_exchanged:
             self._exchange_accumulated()
         if self.kind.is_local and self._sync.has_neighbors:
             self._measure_own_norm()
             scaler = self._state.scaler
             with self.clock.phase("stall"):
                 self._sync.average_in_host(1.0 if scaler is None else scaler.get_scale())
+
+    @property
+    def can_exchange_in_backward(self) -> bool:
+        """Whether a source may set `StepTotals.deferred_loss` in this step."""
+        return not self.kind.is_local and isinstance(self._sync.module, StepDDP)
+
+    @property
+    def backward_s(self) -> float:
+        """The seconds from the start of the latest timed backward pass to its last gradient."""
+        return self.clock.seconds_between(self._backward_began, self._last_gradient)
 
     @property
     def has_own_gradient(self) -> bool:
@@ -180,11 +200,40 @@ class Accumulator:
             for parameter in self._state.model.parameters():
                 self._own_norm.add(parameter)
 
+    def _begin_exchange(self) -> None:
+        self.set_rank_weight()
+        self.start_control(self.totals.losses)
+        self.weighting.scale_accumulated()
+
+    def _exchange_in_backward(self) -> None:
+        """Run the deferred backward pass, which sends each bucket as soon as it is complete."""
+        module = self._sync.module
+        loss = self.totals.deferred_loss
+        assert isinstance(module, StepDDP) and loss is not None
+        self.totals.deferred_loss = None
+        with detect_lost_peers(), self._sync.micro_batch(last=True):
+            self._begin_exchange()
+            module.forget_earlier_passes()
+            share = self.weighting.rank_share
+            self.begin_backward(is_last=True)
+            try:
+                with script_default_device():
+                    module.backward(loss if share == 1.0 else loss * share)
+            except Exception as error:
+                if not is_out_of_memory(error):
+                    raise
+                self.totals.memory_error = str(error).partition("\n")[0] or type(error).__name__
+            finally:
+                self.end_backward()
+            # The other ranks wait for the remaining buckets. Those need the memory that the graph still holds.
+            if self.totals.memory_error:
+                del loss
+                free_memory(self._session.device)
+                module.send_nan()
+
     def _exchange_accumulated(self) -> None:
         with detect_lost_peers():
-            self.set_rank_weight()
-            self.start_control(self.totals.losses)
-            self.weighting.scale_accumulated()
+            self._begin_exchange()
             if self.kind.is_local:
                 return
             self._measure_own_norm()
@@ -199,7 +248,7 @@ class Accumulator:
         if self._sync.ranks > 1:  # Only then can the shares become unequal.
             self.statistics.check_batch_norm()
         if self._gradient_clock is not None:
-            self._gradient_clock.hook_new_parameters()
+            self._gradient_clock.update_hooks()
 
     def add_weight(self, weight: float, tokens: int | torch.Tensor) -> None:
         """Count the denominator and the tokens of one mean loss."""
@@ -234,6 +283,7 @@ class Accumulator:
         begin = self._backward_began
         end = self.clock.mark()
         ready = end if self._gradient_clock is None else self._gradient_clock.take(begin)
+        self._last_gradient = ready
         self.clock.add(("backward", "stall"), begin, ready, end)
 
     def begin_external_passes(self) -> None:

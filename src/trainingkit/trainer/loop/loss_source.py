@@ -181,7 +181,7 @@ class LossSource:
         """Return whether the step's last micro-batch has run."""
         return self._accumulator.totals.is_exchanged
 
-    def confirm(self) -> bool:
+    def confirm(self, _grad_norm: float) -> bool:
         """Return True, because only the guards judge such a gradient."""
         return True
 

@@ -3,7 +3,7 @@
 1. Plan. A `GradientSource` decides what this rank computes.
 2. Accumulate. The source runs forward and backward on each micro-batch (`accumulation.py`).
 3. Exchange. The ranks average their gradients, while the control all-reduce (`trainer/state/control.py`) is in flight.
-   With a loss function, this overlaps with the last backward pass.
+   This overlaps with the last backward pass, unless a Trainer script's own code takes part in that.
 4. Guard. The guards (`guards.py`) reach one verdict for all ranks: commit, skip, retry or rollback.
 5. Commit. The optimizer steps (`trainer/state/update.py`), or the state from before the step is restored.
 
@@ -124,7 +124,7 @@ class StepEngine:
         self._weights = weights
         self._journal = journal
         self._backlog = backlog
-        self._backlog_probes = backlog is not None and backlog.listen(sync, state, session.world_size)
+        self._backlog_has_gradients = backlog is not None and backlog.listen(sync, state, session.world_size)
         self._int8_matmuls = int8_matmuls(state.model)
         # The hyperparameters before the update, and a function that returns the optimizer's checksums (none so far).
         self._probed = (), dict[str, int]
@@ -184,7 +184,8 @@ class StepEngine:
                 self._accumulator.exchange()
                 failpoint("step.exchanged", self._state.step)
                 attempt = self.weight_and_clip()
-                verdict = self._ask_guards(attempt) if source.confirm() else Retry("its plan was not valid")
+                is_valid = source.confirm(attempt.grad_norm)
+                verdict = self._ask_guards(attempt) if is_valid else Retry("its plan was not valid")
                 if isinstance(verdict, Retry) and verdict.is_alone:  # The other ranks see a single, longer step.
                     retry = verdict
                     self._accumulator.discard()
@@ -215,7 +216,7 @@ class StepEngine:
                 total = self._channel.wait(with_loss=False).weight
             self._accumulator.weighting.set_total(total)
         self._update_began = self._accumulator.kind.end_backward()
-        if (self._journal is not None or self._backlog_probes) and not self._accumulator.kind.is_hidden:
+        if (self._journal is not None or self._backlog_has_gradients) and not self._accumulator.kind.is_hidden:
             self._record_optimizer_state()
         readback = StepReadback(totals.losses, totals.denominators, totals.tokens) if self._on_gpu else None
         norm = state.clipper.clip(self._sync, scale)
@@ -474,7 +475,7 @@ class StepEngine:
     def _record_optimizer_state(self) -> None:
         """Record the optimizer's hyperparameters and start checksumming its state, so that a replay can verify both."""
         optimizer = self._state.optimizer
-        needs_checksums = self._backlog_probes or (self._journal is not None and self._journal.probes)
+        needs_checksums = any(each is not None and each.probes for each in (self._backlog, self._journal))
         groups = get_hyperparameters(optimizer)
         read_probe = start_probe(optimizer) if needs_checksums else dict
         self._probed = groups, read_probe

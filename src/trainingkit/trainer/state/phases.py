@@ -6,6 +6,7 @@ import contextlib
 import math
 from collections import defaultdict
 from collections.abc import Callable, Iterator
+from operator import is_
 from typing import Any
 
 import torch
@@ -16,6 +17,7 @@ from trainingkit.core.records import PHASES
 from trainingkit.device import Clock, HostClock
 from trainingkit.models.parameters import ModuleCache
 
+WATCHED_GRADIENTS = 16
 EXCLUDED = "excluded"
 PHASE_NAMES = frozenset((*PHASES, EXCLUDED))
 _Span = tuple[tuple[str, ...], tuple[Any, ...]]
@@ -73,6 +75,11 @@ class PhaseClock:
     def add(self, phases: tuple[str, ...], *marks: Any) -> None:
         """Record consecutive phases from the timestamps around them. Inner timestamps are clamped to the outer two."""
         self._spans.append((phases, marks))
+
+    def seconds_between(self, begin: Any, end: Any) -> float:
+        """Return the time between two timestamps. One that the device has not reached yet counts as now."""
+        begin_s, end_s = (min(seconds, self._clock.now()) for seconds in self._clock.read([begin, end]))
+        return max(0.0, end_s - begin_s)
 
     def move(self, source: str, target: str, seconds: float) -> None:
         """Reattribute up to `seconds` of this step from phase `source` to phase `target`."""
@@ -172,27 +179,47 @@ class GradientClock:
 
     All ranks leave an all-reduce together, so only the time at which they enter it reveals a straggler.
 
+    The first step shows the order of the gradients. Afterward, `WATCHED_GRADIENTS` evenly spaced ones keep their hooks,
+    including the last. So do the parameters that had no gradient.
+
     Args:
-        on_gradient: Called with each parameter whose gradient is ready. If it raises, the backward pass ends.
+        on_gradient: Called with each hooked parameter whose gradient is ready. If it raises, the backward pass ends.
+        watches_all: Whether `on_gradient` needs every parameter.
     """
 
     def __init__(
-        self, model: nn.Module, clock: PhaseClock, on_gradient: Callable[[torch.Tensor], None] | None = None
+        self,
+        model: nn.Module,
+        clock: PhaseClock,
+        on_gradient: Callable[[torch.Tensor], None] | None = None,
+        *,
+        watches_all: bool = False,
     ) -> None:
         self._clock = clock
         self._on_gradient = on_gradient
+        self._watches_all = watches_all
         self._ready: Any = None
-        self._handles: dict[int, tuple[nn.Parameter, RemovableHandle]] = {}
+        self._handles: dict[int, RemovableHandle] = {}
+        self._trainable: list[nn.Parameter] = []
+        self._order: list[int] | None = None  # The `id` of each parameter that is reached while all have hooks.
         self._module_cache = ModuleCache(model)
-        self.hook_new_parameters()
+        self.update_hooks()
 
-    def hook_new_parameters(self) -> None:
-        """Register hooks on parameters that have become trainable since the last call."""
-        self._module_cache.changed()
-        for parameter in self._module_cache.parameters:
-            if parameter.requires_grad and id(parameter) not in self._handles:
-                handle = parameter.register_post_accumulate_grad_hook(self._mark_gradient_ready)
-                self._handles[id(parameter)] = parameter, handle
+    def update_hooks(self) -> None:
+        """Prepare a step. If other parameters are trainable now, all of them are hooked to learn their order."""
+        trainable = self._module_cache.list_trainable()
+        if len(trainable) != len(self._trainable) or not all(map(is_, trainable, self._trainable, strict=False)):
+            self.close()
+            self._trainable = trainable
+            self._order = None if self._watches_all else []
+            for parameter in trainable:
+                self._handles[id(parameter)] = parameter.register_post_accumulate_grad_hook(self._mark_gradient_ready)
+        elif self._order:
+            last_first = list(dict.fromkeys(reversed(self._order)))
+            self._order = None
+            watched = last_first[:: math.ceil(len(last_first) / WATCHED_GRADIENTS)]
+            for key in self._handles.keys() & set(last_first).difference(watched):
+                self._handles.pop(key).remove()
 
     def take(self, begin: Any) -> Any:
         """Return and clear the timestamp of the latest gradient, or return `begin` if there was none."""
@@ -201,10 +228,13 @@ class GradientClock:
 
     def _mark_gradient_ready(self, parameter: torch.Tensor) -> None:
         self._ready = self._clock.mark(self._ready)
+        if self._order is not None:
+            self._order.append(id(parameter))
         if self._on_gradient is not None:
             self._on_gradient(parameter)
 
     def close(self) -> None:
         """Remove the hooks."""
-        for _parameter, handle in self._handles.values():
+        for handle in self._handles.values():
             handle.remove()
+        self._handles = {}
