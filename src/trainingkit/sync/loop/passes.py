@@ -325,7 +325,9 @@ class RolloutDetector:
 
 def identify_call_site() -> int:
     """Return a number for the lines on the call stack."""
-    return hash(tuple((id(frame.f_code), line) for frame, line in traceback.walk_stack(inspect.currentframe())))
+    stack = traceback.walk_stack(inspect.currentframe())
+    # The address of the code would not do. `torch.no_grad()(function)` creates a code object in every call.
+    return hash(tuple((frame.f_code.co_filename, frame.f_code.co_name, line) for frame, line in stack))
 
 
 def find_batch(inputs: Sequence[object]) -> Tensor | None:
