@@ -163,12 +163,12 @@ def clone_all(tensors: list[torch.Tensor]) -> list[torch.Tensor]:
 
 def flatten_all(tensors: list[Tensor]) -> Tensor:
     """Return the concatenated row-major elements of some tensors. For a single tensor, this may be a view."""
-    return torch._C._nn.flatten_dense_tensors(tensors)
+    return torch._C._nn.flatten_dense_tensors(tensors)  # pyright: ignore[reportAttributeAccessIssue]
 
 
 def split_like(flat: Tensor, tensors: list[Tensor]) -> list[Tensor]:
     """Return consecutive views of a flat tensor in the shapes of some tensors, none of which may be empty."""
-    return torch._C._nn.unflatten_dense_tensors(flat, tensors)
+    return torch._C._nn.unflatten_dense_tensors(flat, tensors)  # pyright: ignore[reportAttributeAccessIssue]
 
 
 def default_device_is_set() -> bool:

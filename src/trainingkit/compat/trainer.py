@@ -108,7 +108,8 @@ def replaced(owner: Any, name: str, value: Any) -> Iterator[None]:
 
 def has_reentrant_checkpointing(modules: Iterable[Any]) -> bool:
     """Return whether transformers may recompute any of these modules in a backward pass of its own."""
-    functions = set(map(dict.get, map(vars, modules), repeat("_gradient_checkpointing_func")))
+    tables: Any = map(vars, modules)
+    functions: set[Any] = set(map(dict.get, tables, repeat("_gradient_checkpointing_func")))
     return any(getattr(each, "keywords", {}).get("use_reentrant") is not False for each in functions - {None})
 
 
