@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import itertools
 import os
 import sys
 from pathlib import Path
@@ -11,6 +12,7 @@ from unittest import mock
 
 import pytest
 import torch
+import torch.distributed as dist
 
 from parallel import combinations as runs
 from parallel import tiny_models
@@ -18,8 +20,11 @@ from parallel.mesh_runs import model_of
 from ranks import Context, Pool
 from support.compiled_runs import counting_backend, train
 from support.system import require_compiler
+from trainingkit.compat.distributed import count_collectives
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.report.rundata import read_run
+from trainingkit.trainer.state.skipped_batches import read_skips
+from trainingkit.trainer.state.spikes import MAX_CONSECUTIVE_SPIKES, SpikeDetector
 from trainingkit.trainer.tuning import choose
 from trainingkit.trainer.tuning.kinds import compiled_blocks
 
@@ -105,6 +110,37 @@ def test_a_model_that_fails_to_compile_trains_eagerly_with_a_note(tmp_path: Path
         train(tmp_path, "llama", "identical", ON | FULL)
     assert runs.update_error(tmp_path, "llama", "identical") < 2e-3
     assert capsys.readouterr().out.count("because the compiler raised OSError") == 1
+
+
+def train_with_a_rollback(context: Context, settings: dict[str, Any]) -> int:
+    """Train with spikes in three consecutive steps, and return the number of compiled graphs."""
+    steps = 8
+    verdicts = itertools.chain([None] * 3, ["a spike"] * MAX_CONSECUTIVE_SPIKES, itertools.repeat(None))
+    settings = ON | settings | {"run.steps": steps, "step.spikes": "undo", "snapshot.every": 2}
+    destroyed: dict[dist.ProcessGroup, int] = {}
+    destroy = dist.destroy_process_group
+
+    def record_and_destroy(group: dist.ProcessGroup) -> None:
+        destroyed[group] = count_collectives(group)
+        destroy(group)
+
+    with (
+        counting_backend() as backend,
+        mock.patch.object(SpikeDetector, "observe", side_effect=verdicts),
+        mock.patch.object(dist, "destroy_process_group", record_and_destroy),
+    ):
+        train(context.tmp, "llama", "identical", settings, context.world_size)
+    # A destroyed group of Gloo still works, but an aborted communicator of NCCL does not.
+    assert destroyed and all(count_collectives(group) == count for group, count in destroyed.items())
+    if context.rank == 0:
+        assert read_skips(RunFolder(context.tmp / "run"))
+        assert runs.update_error(context.tmp, "llama", "identical", steps) < 2e-3
+    return backend.graphs
+
+
+@pytest.mark.long
+def test_graph_uses_the_new_process_group_after_a_rollback(pool: Pool) -> None:
+    assert pool.run(train_with_a_rollback, 2, TENSOR | FULL) == [1, 1]
 
 
 def choose_by_trial(context: Context, settings: dict[str, Any]) -> tuple[int, int, str]:

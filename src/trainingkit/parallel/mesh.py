@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-import itertools
 import math
 from collections.abc import Mapping, Sequence
 
@@ -24,7 +23,6 @@ CONTEXT_AXES = ("pipeline", "data_shard", "context", "tensor")
 """The same ranks as the data sees them. Ranks along "data_shard" read different samples."""
 EXPERT_AXES = ("pipeline", "expert_shard", "expert")
 """Another view of the same ranks, for the layers that have experts."""
-_MESH_NUMBERS = itertools.count()
 
 
 class Mesh:
@@ -50,7 +48,6 @@ class Mesh:
         self.degrees = degrees
         self._device_type = device_type
         self._timeout_s = timeout_s
-        self._name = f"trainingkit_mesh{next(_MESH_NUMBERS)}"
         self._backend = "nccl" if device_type == "cuda" else "gloo"
         self._groups: dict[str, dist.ProcessGroup] = {}
         self._host_groups: dict[str, dist.ProcessGroup] = {}
@@ -228,8 +225,17 @@ class Mesh:
         return device_mesh
 
     def _bind(self, device_mesh: DeviceMesh) -> None:
-        groups = {f"{self._name}_{axis}": self._groups[axis] for axis in device_mesh.mesh_dim_names or ()}
+        groups = {self._name_axis(axis): self._groups[axis] for axis in device_mesh.mesh_dim_names or ()}
         bind_mesh(device_mesh, groups, self._ranks_along(*REPLICA_AXES))
+
+    def _name_axis(self, axis: str) -> str:
+        """Return the alias of the group along an axis, which all meshes with these peers share.
+
+        A compiled graph contains the alias, and PyTorch reuses the graph for any equal `DeviceMesh`. After a rollback,
+        that is the mesh of a new session, and the earlier session's groups have been destroyed.
+        """
+        sizes = self._sizes(axis)
+        return f"trainingkit_{self._device_type}_{axis}_size{sizes[axis]}_stride{_stride(sizes, axis)}"
 
     def _sizes(self, *axes: str) -> dict[str, int]:
         """Return the size of each axis, outermost first, in the view of the ranks that has these axes."""
