@@ -117,7 +117,8 @@ class MishapRun:
     """An open run that trains slowly until `hurry`. With a relay, `HUB` is only the host that starts the run.
 
     Args:
-        host_workers: The number of workers on each host. On simulated GPUs, NCCL connects them.
+        host_workers: The number of workers on each host. On simulated GPUs, NCCL connects those of a host that trains
+            alone. Uncompressed gradients of several hosts are averaged over Gloo, since NCCL cannot use the tunnel.
     """
 
     def __init__(
@@ -175,11 +176,12 @@ class MishapRun:
         ranks = workers * self._host_workers
         lines = count * self._host_workers
         self.wait(host, lambda: points.world_sizes()[-lines:] == [ranks] * lines, f"steps of {ranks} workers")
-        if self.job.device == "cuda" and self._host_workers > 1:
-            assert points.count_nccl_ranks(ranks) == self._host_workers, "NCCL does not connect the host's workers"
 
     def wait_for_first_best(self) -> None:
         self.hosts.expect(HUB, rf"step +{EVERY + 1}/")
+        if self.job.device == "cuda" and self._host_workers > 1:  # The hub has been alone so far.
+            nccl_ranks = self.points[HUB].count_nccl_ranks(self._host_workers)
+            assert nccl_ranks == self._host_workers, "NCCL does not connect the host's workers"
 
     def wait_at(self, host: int, name: str) -> int:
         """Return the process that waits at an armed failpoint."""

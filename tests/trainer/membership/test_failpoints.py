@@ -216,11 +216,12 @@ def list_cases():
 
 
 def list_gpu_cases():
-    """Strike each of `GPU_FAILPOINTS` once. Hosts have two workers, except for a spare, whose job has one sample."""
+    """Strike each of `GPU_FAILPOINTS` once."""
     for name, (victim, mishap) in GPU_FAILPOINTS.items():
         is_spare = SCENARIOS[name] is as_a_spare
         job = Job(is_script=name.startswith("script."), batch=1 if is_spare else 4, device="cuda")
-        options = {"host_workers": 1 if is_spare else 2}
+        # A spare's job has one sample and the script has two micro-batches, so further workers would be idle.
+        options = {"host_workers": 1 if is_spare or job.is_script else 2}
         words = name, "hub" if victim == HUB else "joiner", mishap, "script" if job.is_script else "recipe", "gpu"
         marks = pytest.mark.slow, pytest.mark.gpu(4, simulated=True)
         yield pytest.param(name, victim, mishap, job, options, id="-".join(words), marks=marks)
