@@ -76,6 +76,9 @@ def patch_cuda_module() -> None:
         get_rng_state=lambda device=None: torch.zeros(16, dtype=torch.uint8, device="cpu"),
         set_rng_state=lambda state, device=None: None,
     )
+    # transformers calls these through the module that defines them.
+    for name in ("get_rng_state", "set_rng_state"):
+        vars(torch.cuda.random)[name] = vars(torch.cuda)[name]
     torch.backends.cudnn.is_acceptable = lambda tensor: False  # Recurrent layers ask this when they move to a GPU.
 
 
