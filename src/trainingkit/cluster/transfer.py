@@ -67,6 +67,7 @@ def send_tensors(
     receivers: Collection[int] | None = None,
     label: str = "Transferring tensors",
     first_chunk_bytes: int = MIN_CHUNK_BYTES,
+    is_size_known: bool = False,
 ) -> int:
     """Copy the source's tensors into those of the receivers, in place, and return their size in bytes.
 
@@ -78,6 +79,7 @@ def send_tensors(
         receivers: Ranks within `group` that receive. By default, all but the source.
         label: Title of the progress bar. An empty one shows no progress.
         first_chunk_bytes: The same on all ranks. A larger one saves round trips, but must arrive within the timeout.
+        is_size_known: Whether every rank is the source or a receiver with matching tensors. It saves a round trip.
 
     Raises:
         PeerLost: If a rank fails or the link stalls for the group's timeout. The tensors may be partly overwritten.
@@ -85,7 +87,9 @@ def send_tensors(
     transfer = _Transfer(group, source, receivers, label)
     targets = [tensor.detach() for tensor in tensors] if transfer.sends or transfer.receives else []
     dense = [tensor.contiguous() for tensor in targets]
-    n_bytes, _ = transfer.announce(sum(tensor.nbytes for tensor in dense))
+    n_bytes = sum(tensor.nbytes for tensor in dense)
+    if not is_size_known:
+        n_bytes, _ = transfer.announce(n_bytes)
     transfer.run([_as_bytes(tensor) for tensor in dense], n_bytes, first_chunk_bytes)
     for target, received in zip(targets, dense, strict=True):
         if transfer.receives and received is not target:

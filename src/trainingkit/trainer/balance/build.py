@@ -197,8 +197,8 @@ def _mesh_balance(
     if partition is not None:
         reason = explain_partition(partition, config.balance)
         session.record_decision(0, PARTITION_CHOICE, list(partition.blocks), reason)
-        # Only some stages may have BatchNorm, but all must split the batch alike.
-        has_batch_norm = any(max_over_ranks(session.control_group, [has_batch_norm]))
+        # Only some stages may have BatchNorm, but all must split the batch alike. Every replica has all stages.
+        has_batch_norm = any(max_over_ranks(session.mesh.host_group("pipeline"), [has_batch_norm]))
 
     places = gather_rank_hardware(session) if is_adaptive else [local_hardware(session)] * degrees.ranks
     hosts = [host for host, _ in places]

@@ -32,6 +32,7 @@ from trainingkit.config.recipe import Recipe
 from trainingkit.config.sections import JournalSection
 from trainingkit.core.files import write_atomic
 from trainingkit.device import Event, HostCopy
+from trainingkit.parallel.mesh_replica import MeshReplica
 from trainingkit.recovery import layout
 from trainingkit.recovery.all_ranks import on_all_ranks
 from trainingkit.recovery.journal import MARK, JournalWriter, Origin, differing, patched, row_name
@@ -67,8 +68,8 @@ def open_journal(
         return None
     is_hidden = state.config.sync.hidden and session.world_size > 1
     why = "the hidden exchange" if is_hidden else unsupported_feature(sync, state)
-    if state.parallel is not None:  # The shards may be exchanged in different ways.
-        reasons = on_all_ranks(session.snapshot_group, lambda: why, doing="opening the journal")
+    if state.parallel is not None:  # The shards may be exchanged in different ways, but alike in all replicas.
+        reasons = MeshReplica(state.parallel).gather(why)
         why = next(filter(None, reasons), None)
     if why is not None:
         notify(

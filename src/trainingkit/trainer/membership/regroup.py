@@ -761,9 +761,13 @@ def send_value(
     route: dict[str, Any] = {"source": source, "receivers": receivers, "label": label}
     header = send_bytes(header, group, max_bytes=MAX_RESULT_BYTES, inline_bytes=INLINE_BYTES, **route)
 
+    # The header lists the tensors, so only a rank that does not receive it must be told their size.
+    all_have_header = receivers is None or len({source, *receivers}) == group.size()
+
     def transfer(tensors: Mapping[str, torch.Tensor]) -> None:
-        if tensors or receivers is not None:  # otherwise all ranks know that there are none
-            send_tensors(list(tensors.values()), group, first_chunk_bytes=FIRST_CHUNK_BYTES, **route)
+        if tensors or not all_have_header:
+            values = list(tensors.values())
+            send_tensors(values, group, first_chunk_bytes=FIRST_CHUNK_BYTES, is_size_known=all_have_header, **route)
 
     if sends or not header:
         transfer(tensors)
