@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from generators.results import find_row, load
 from generators.tables import table
+from trainingkit.config.recipe import load_kit_config
 from trainingkit.planner.failures import RESTART_S
 
 RECOVERING_HOSTS = 1000
 FILE_SYSTEM_GB_S = 100
-DATACENTRE_TIMEOUT_S = 60
 A100_FLOPS = 312e12
 GPT3_FLOP = 6 * 175e9 * 300e9
 REPRODUCED, PARTLY, CALCULATED, IMPOSSIBLE = "reproduced", "partly", "calculated", "impossible"
@@ -26,9 +26,10 @@ def _describe_recovery() -> str:
     rows = [row for row in load("rehearsal").rows if row["run"] == "1B-1x8000"]
     resume_s = max(row["resume_s"] for row in rows)
     read_s = RECOVERING_HOSTS * max(row["own_gb"] * row["resume_read"] for row in rows) / FILE_SYSTEM_GB_S
-    minutes = (DATACENTRE_TIMEOUT_S + RESTART_S + resume_s + read_s) / 60
+    timeout_s = load_kit_config({"extends": "datacentre"}).sync.timeout_s
+    minutes = (timeout_s + RESTART_S + resume_s + read_s) / 60
     return (
-        f"About {minutes:.0f} minutes for a 1B model on 8,000 ranks: {DATACENTRE_TIMEOUT_S} s to notice a silent host, "
+        f"About {minutes:.0f} minutes for a 1B model on 8,000 ranks: {timeout_s:.0f} s to notice a silent host, "
         f"{RESTART_S:.0f} s to restart as on three hosts, {resume_s:.0f} s of "
         f"[rehearsed bookkeeping](scale.md#cluster-jobs-rehearsed), and {read_s:.0f} s to read the snapshot once per "
         f"host at an assumed {FILE_SYSTEM_GB_S} GB/s in total. That omits the scheduler's queue, NCCL's start and the "

@@ -58,9 +58,10 @@ def compress(
 ) -> Sync:
     """Compress the gradient exchange of a DDP or FSDP2 model. Call it once on every rank.
 
-    The rest of the script stays unchanged. Include the returned object in every rank's checkpoint (`state_dict`,
-    `load_state_dict`). If you use a GradScaler, set `sync.scaler = scaler`. With FSDP2, the exchange between replicas
-    is compressed. `trainingkit.integrations` has callbacks for transformers' Trainer, TRL and Lightning.
+    Include the returned object in every rank's checkpoint (`state_dict`, `load_state_dict`). If you use a GradScaler,
+    set `sync.scaler = scaler`. After local or hidden steps, call `sync.settle()` before you read the parameters
+    directly. With FSDP2, the exchange between replicas is compressed. `trainingkit.integrations` has callbacks for
+    transformers' Trainer, TRL and Lightning.
 
     A step that your loop skips, by zeroing the gradients without `optimizer.step()`, is detected. If you update the
     parameters without a PyTorch optimizer, call `sync.abort()` after the backward of a skipped step.
