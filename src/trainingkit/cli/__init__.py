@@ -108,12 +108,14 @@ def _exit_unless_linux() -> None:
 
 
 def _advise_on_usage(words: Sequence[str], error: BaseException) -> None:
-    """After a usage error of `train` or `resume`, say where a script's arguments belong, or correct a TRL option."""
+    """After a usage error of a training command, say where an option or argument belongs, or correct a TRL option."""
     from cyclopts import UnknownOptionError
 
     from trainingkit.core.familiar_names import closest_name
     from trainingkit.launch.workers.program import MODULE_OPTION, is_program
 
+    if "join" in words[:1] and any(word.partition("=")[0] == "--hosts" for word in words):
+        sys.stderr.write("The first machine takes --hosts. On this one, run: trainingkit join INVITE\n")
     if not {"train", "resume"}.intersection(words[:1]) or "--" in words:
         return
     if words[0] == "train" and any(word == MODULE_OPTION or is_program(word) for word in words[1:]):

@@ -6,6 +6,8 @@ The package `launch` does the work.
 from __future__ import annotations
 
 import contextlib
+import shlex
+import sys
 from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
@@ -326,14 +328,29 @@ def refuse_recipe_options(**options: object) -> None:
             "--from" if name == "from_run" else "--" + name.replace("_", "-"),
             'Remove it. If it is an option of the script, put it after "--".',
         )
-        if name == "hosts":
+        if name in ("hosts", "trusted_network"):
             advice = (
-                "Use --invite alone. The script then trains at once, and machines join at any time. "
-                "For a torchrun script, use `trainingkit launch --hosts N SCRIPT`."
+                "Use --invite alone. The script then trains at once, and machines join at any time: "
+                f"`{_as_open_run(sys.argv[1:])}`. For a torchrun script, use `trainingkit launch --hosts N SCRIPT`."
             )
         elif name.startswith("share"):
             advice = "Name each file or folder with `train SCRIPT --share PATH`."
         raise ConfigError(f"`{option}` applies to recipes, and not to a script.", field=option, next_step=advice)
+
+
+def _as_open_run(words: Sequence[str]) -> str:
+    """Return the typed command with `--invite` in place of `--hosts` and `--trusted-network`."""
+    end = words.index("--") if "--" in words else len(words)
+    own: list[str] = []
+    remaining = iter(words[:end])
+    for word in remaining:
+        if word == "--hosts":
+            next(remaining, None)  # Its value
+        elif word.partition("=")[0] not in ("--hosts", "--trusted-network"):
+            own.append(word)
+    if not any(word.startswith("--invite") for word in own):
+        own.append("--invite")
+    return shlex.join(["trainingkit", *own, *words[end:]])
 
 
 def run_launcher(launcher: Callable[[Conclude], int]) -> int:

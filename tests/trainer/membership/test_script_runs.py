@@ -115,6 +115,9 @@ def test_script_error_reaches_the_user_and_is_not_retried(open_run, is_open, lin
     [
         ("train a.py --model x", "`--model` applies to recipes"),
         ("train a.py --hosts 2", "Use --invite alone"),
+        ("train a.py --hosts 2 --share x -- --hosts 3", "`trainingkit train a.py --share x --invite -- --hosts 3`"),
+        ("train a.py --invite --hosts=2:4 --trusted-network", "`trainingkit train a.py --invite`"),
+        ("join 127.0.0.1 --hosts 2", "run: trainingkit join INVITE"),
         ("train a.py --share x", "needs `--invite`"),
         ("train a.py", "cannot be read"),
         ("train quickstart --share x", "only to a script"),
