@@ -46,6 +46,7 @@ nav:
       - tutorials/how-it-works.md
       - questions.md
   - Tasks:
+      - guides/ways-in.md
       - guides/data.md
       - guides/memory.md
       - guides/internet.md
@@ -78,7 +79,6 @@ nav:
       - reference/compatibility.md
       - Every pair of features: pairs.md
       - reference/versions.md
-      - reference/glossary.md
       - Security: SECURITY.md
       - Changelog: CHANGELOG.md
   - Benchmarks:
