@@ -191,7 +191,7 @@ def test_the_quick_start_ends_with_a_sample_the_savings_and_a_next_command(tmp_p
 
 @pytest.mark.long
 def test_readme_fine_tuning_commands_work(machines):
-    make_data, train, join, end, *others = read_steps("README.md", "A run on two machines")
+    make_data, train, join, end, *others = read_steps("README.md", "A run between two homes")
     typed = {step.words[1]: step.words for step in others}
     follow(make_data, machines[0])
     with train_together(train, join, machines) as ((owner, joiner), folder):
