@@ -26,7 +26,6 @@ GENERATORS: dict[str, Callable[..., str]] = {
     "scaling-homes": homes.measured,
     "scaling-pace": scaling.pace,
     "scaling-rehearsal": scaling.rehearsal,
-    "scaling-measured": scaling.measured,
     "streaming-charged": streaming.charged_steps,
     "streaming-measured": streaming.measured_steps,
     "streaming-tasks": streaming.task_worths,

@@ -36,7 +36,7 @@ def site_files() -> dict[str, str]:
     files = {}
     for path in sorted(RESULTS.glob("*.json")):
         result = read(path)
-        title, _, tables = render_markdown(path.stem, [result]).split("\n\n", 2)
+        title, _, tables = render_markdown(path.stem, [result], shows_goals=False).split("\n\n", 2)
         for name, content in {"README.md": f"{title}\n\n{tables}", **pictures([result])}.items():
             files[f"results/{path.stem}/{name}"] = content
     return files

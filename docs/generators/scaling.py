@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from generators.results import RESULTS, load, load_scale
@@ -14,19 +14,13 @@ from trainingkit.launch.hosts.host_record import OPEN_RUN_HOSTS
 from trainingkit.sync.auto.extra_steps import Pretraining
 from trainingkit.sync.auto.levels import START_CODEC, Level
 from trainingkit.sync.auto.traffic import forecast_step_s
-from trainingkit_lab.bench.result import Check
 from trainingkit_lab.bench.suite.scale.pace_jobs import Row
 from trainingkit_lab.bench.suite.scale.rehearsal.job import ClusterJob
 
 GPU_COUNTS = (8, 64, 256, 1000)
 MBIT = 1e6 / 8
 SEQ_LEN, BUCKETS, INT4_BYTES = 1024, 24, 4.25 / 8
-MEASURED_NETWORKS = {"lan": "LAN", "fast-hub": "Fast hub", "home-hub": "Home hub"}
-MEASURED_PARTS = {"fixed": "hidden int4", "defaults": "defaults"}
-LOSS_RUNS = {"loss-one-host": "on one host", "loss-none": "without compression", "loss-auto": 'with `"auto"`'}
 ENTRIES = {"recipe": "recipe", "trainer": "Trainer script", "launch": "`launch`"}
-JOIN_CHECK = "join_per_state@"
-MEASURE_NAMES = {"of_whole": "share of the gain of whole replicas"}
 
 
 class Job(NamedTuple):
@@ -35,7 +29,6 @@ class Job(NamedTuple):
     trained_values: float
     global_batch: int
     tokens_per_s: float
-    from_scratch: bool
 
 
 class Network(NamedTuple):
@@ -59,7 +52,7 @@ class Network(NamedTuple):
         return Topology(tuple(hosts), 0 if self.is_invited else None, self.latency_s)
 
 
-JOBS = {"finetune": Job(21e6, 256, 2500, from_scratch=False), "pretrain": Job(1e9, 2048, 15_000, from_scratch=True)}
+PRETRAINING = Job(1e9, 2048, 15_000)
 NETWORKS = (
     Network("Homes only", 0),
     Network("Homes and a fast hub", 1),
@@ -81,55 +74,35 @@ def _speed(job: Job, network: Network, gpus: int) -> str:
     for hidden in (False, True):
         traffic = Traffic(plan, round(job.trained_values * INT4_BYTES), BUCKETS, overlaps=hidden)
         extra_steps = Pretraining(gpus, uses_muon=True).extra_steps(Level(START_CODEC, hidden=hidden), {})
-        seconds.append(forecast_step_s(traffic, compute_s) * (1 + job.from_scratch * extra_steps))
+        seconds.append(forecast_step_s(traffic, compute_s) * (1 + extra_steps))
     speed = job.global_batch * SEQ_LEN / job.tokens_per_s / min(seconds)
     return f"{speed:.0f}" if speed >= 10 else f"{speed:.2g}"
 
 
-def calculated(job: str) -> str:
-    """Return one job's speed for each network and number of GPUs."""
-    rows = [(each.name, *(_speed(JOBS[job], each, gpus) for gpus in GPU_COUNTS)) for each in NETWORKS]
+def calculated() -> str:
+    """Return the speed of pretraining for each network and number of GPUs."""
+    rows = [(each.name, *(_speed(PRETRAINING, each, gpus) for gpus in GPU_COUNTS)) for each in NETWORKS]
     return table(("Links", *(f"{gpus:,} GPUs" for gpus in GPU_COUNTS)), rows)
 
 
-def measured() -> str:
-    """Return the speeds and the checks of the stored result of `bench scale`."""
-    if not (RESULTS / "scale.json").exists():
-        return "No result is stored. Run the command below."
-    result, speeds = load("scale"), dict[str, dict[str, str]]()
-    for row in (row for row in result.rows if "speed" in row):
-        column = (
-            f"4 hosts, then a {row['added'].replace('-', ' ')}"
-            if isinstance(row["added"], str)
-            else f"{row['hosts']} hosts"
-        )
-        speeds.setdefault(row["run"], {})[column] = f"{row['speed']:.1f}"
-    columns = list(dict.fromkeys(column for own in speeds.values() for column in own))
-    rows = [(_describe_run(run), *(own.get(column, "-") for column in columns)) for run, own in speeds.items()]
-    parts = [table(("Speed relative to one host", *columns), rows), _summarize_checks(result.checks)]
-    losses = [f"{row['loss']:.5f} {LOSS_RUNS[row['run']]}" for row in result.rows if "loss" in row]
-    if losses:
-        parts.append(f"The final losses were {', '.join(losses)}.")
-    return "\n\n".join(parts)
-
-
 def pace() -> str:
-    """Return the speedups and the checks of the stored result of `bench scale --parts pace`."""
+    """Return the speedups of the stored result of `bench scale --parts pace`."""
     if not (RESULTS / "pace.json").exists():
         return "No result is stored. Run the command below."
     result = load_scale("pace")
     lines = []
     for stored in result.rows:
+        if "own_work_s" not in stored:
+            continue  # It counts neither compiling nor TrainingKit's own work, so it is too favorable.
         row = Row(stored["run"])
         printed = "-" if stored["stayed_out"] or stored["printed"] is None else f"{stored['printed']:.2f}"
         advised = f"{stored['advised']:.1f}" if stored["advised"] else "-"
         figures = f"{stored['job_s']:.0f} s", f"{stored['speedup']:.2f}", f"{stored['gain']:.2f}", printed, advised
         outcome = "The joiner stays out" if stored["stayed_out"] else f"`{stored['level']}`"
-        setup = row.setup_title if "own_work_s" in stored else f"{row.setup_title} (earlier method)"
-        lines.append((row.job.title, ENTRIES[row.entry], setup, *figures, outcome))
+        lines.append((row.job.title, ENTRIES[row.entry], row.setup_title, *figures, outcome))
     header = ("Job", "Entry point", "Setup", "Time", "Speedup", "To the same loss", "Printed", "Advised", "Level")
     first_runs = [_describe_first_run(stored) for stored in result.rows if "cold_loss" in stored]
-    return "\n\n".join([table(header, lines), *first_runs, _summarize_checks(result.checks, _describe_pace_row)])
+    return "\n\n".join([table(header, lines), *first_runs])
 
 
 def _describe_first_run(stored: Mapping[str, Any]) -> str:
@@ -141,7 +114,7 @@ def _describe_first_run(stored: Mapping[str, Any]) -> str:
 
 
 def rehearsal() -> str:
-    """Return the figures and the checks of the stored result of `bench scale --parts rehearsal`."""
+    """Return the figures of the stored result of `bench scale --parts rehearsal`."""
     result = load("rehearsal")
     # One file holds the measurements of one CPU. The split job has its own until all jobs are measured together.
     measured = {row["run"] for row in result.rows}
@@ -154,7 +127,7 @@ def rehearsal() -> str:
         lines.append((job, "last" if row["rank"] else "first", *sizes, *times, f"{row['sockets']:,}"))
     phases = "Start", "Step", "First save", "Later save", "Stop", "Resume"
     header = ("Job", "Rank", "Own state", "Further memory", "Read on resume", *phases, "Sockets")
-    return f"{table(header, lines)}\n\n{_summarize_checks(result.checks, str)}"
+    return table(header, lines)
 
 
 def _describe_rehearsal(name: str) -> str:
@@ -167,29 +140,3 @@ def _describe_rehearsal(name: str) -> str:
 def _describe_pace_row(name: str) -> str:
     row = Row(name)
     return f"{row.job.title} ({ENTRIES[row.entry]}, {row.setup_title})"
-
-
-def _describe_run(run: str) -> str:
-    """Spell out a run's name, such as `fixed-fast-hub`."""
-    part, _, network = run.partition("-")
-    return f"{MEASURED_NETWORKS[network]}, {MEASURED_PARTS[part]}"
-
-
-def _summarize_checks(checks: Sequence[Check], describe: Callable[[str], str] = str) -> str:
-    """Say which goals were missed."""
-    missed = [check for check in checks if not check.holds]
-    sentences = [f"{len(checks) - len(missed)} of {len(checks)} checks meet the goals below."]
-    joins = [check.value for check in missed if check.name.startswith(JOIN_CHECK)]
-    if joins:
-        sentences.append(
-            f"In {len(joins)} of the runs, a joiner received too much: up to {max(joins):.2f} times the state."
-        )
-    for check in missed:
-        if not check.name.startswith(JOIN_CHECK):
-            measure, _, run = check.name.partition("@")
-            name = MEASURE_NAMES.get(measure, measure.replace("_", " "))
-            value = f"{check.value:.3g}"
-            if check.goal.endswith(f" {value}"):  # Rounding would hide the miss.
-                value = f"{check.value:.4g}"
-            sentences.append(f"For {describe(run)}, the {name} is {value} (goal {check.goal}).")
-    return " ".join(sentences)

@@ -67,6 +67,12 @@ def test_markdown_has_date_command_machine_and_rho():
     assert "8.7 MB | 8.4 MB | 3.2000" in text
 
 
+def test_markdown_for_the_manual_omits_goals():
+    result = make_network_result()
+    assert "| unit | goal | holds |" in render_markdown("Network", [result])
+    assert "| unit |\n" in render_markdown("Network", [result], shows_goals=False)
+
+
 def test_unwritable_report_raises(tmp_path):
     (tmp_path / "file").touch()
     with pytest.raises(ConfigError, match="report cannot be written"):

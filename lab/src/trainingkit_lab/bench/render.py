@@ -70,14 +70,17 @@ def _format_value(name: str, value: Any) -> str:
     return "-" if value is None else str(value)
 
 
-def checks_table(result: Result) -> Table:
-    """Build the table of checks with their bounds, goals and outcomes."""
+def checks_table(result: Result, *, shows_goals: bool = True) -> Table:
+    """Build the table of checks with their bounds, and optionally their goals and outcomes."""
     rows = tuple(
         (_display_name(each.name), _number(each.value), _bounds(each), each.unit, each.goal, _verdict(each, result))
         for each in result.checks
     )
     kinds = list(dict.fromkeys(check.bounds for check in result.checks)) or [INTERVAL]
     columns = ("check", "value", kinds[0] if len(kinds) == 1 else "bounds", "unit", "goal", "holds")
+    if not shows_goals:
+        columns = columns[:-2]
+        rows = tuple(row[:-2] for row in rows)
     return Table("Checks", columns, rows, _bounds_note(result) if rows else "This benchmark has no checks.")
 
 
@@ -192,10 +195,14 @@ def result_plots(result: Result) -> list[Figure]:
     return plots(result) if plots else []
 
 
-def render_markdown(title: str, results: Sequence[Result]) -> str:
-    """Render several results of one benchmark as a single page, in the given order."""
+def render_markdown(title: str, results: Sequence[Result], *, shows_goals: bool = True) -> str:
+    """Render several results of one benchmark as a single page, in the given order.
+
+    Args:
+        shows_goals: Whether each check has its goal and its verdict. The manual shows only the measured values.
+    """
     intro = "Made by `trainingkit bench page`; do not edit. How to read it: [README](README.md)."
-    sections = [_markdown_section(result, number) for number, result in enumerate(results)]
+    sections = [_markdown_section(result, number, shows_goals=shows_goals) for number, result in enumerate(results)]
     return "\n\n".join([f"# {title}", intro, *sections]) + "\n"
 
 
@@ -206,10 +213,10 @@ def markdown_table(table: Table) -> str:
     return f"{rows}\n\n{table.note}" if table.note else rows
 
 
-def _markdown_section(result: Result, number: int) -> str:
+def _markdown_section(result: Result, number: int, *, shows_goals: bool) -> str:
     parts = [f"## {_title(result).capitalize()}", _markdown_facts(result)]
     parts += [f"**{TOO_NOISY}**"] if not result.quiet else []
-    parts += [aa_sentence(result), markdown_table(checks_table(result))]
+    parts += [aa_sentence(result), markdown_table(checks_table(result, shows_goals=shows_goals))]
     if (sections := find_renderer(result, "markdown")) is not None:
         parts += sections(result, number)
     else:
