@@ -24,6 +24,8 @@ def parse_last_bits_per_byte(output):
 
 def test_pretrain_on_two_hosts_extend_export_finetune_and_chat(start_installed, tmp_path):
     shortened = TUTORIAL.replace("--tokens 1M", "--tokens 25k").replace("--tokens 2M", "--tokens 50k")
+    # The tutorial on phases covers these two sections.
+    shortened = re.sub(r"(?s)## (Start a new phase|Evaluate)\n.*?(?=\n## )", "", shortened)
     lines = re.findall(r"(?m)^trainingkit .*", shortened.replace("RUN", "runs/base"))
     train, join, extend, export, finetune, chat = map(shlex.split, lines)
     first, second = tmp_path / "first", tmp_path / "second"
