@@ -37,7 +37,7 @@ def test_readme_pretraining_survives_the_loss_of_one_machine_and_of_all(bucket: 
         for words in read_commands("README.md", "A run on rented GPUs")
     )
     train = [*fill_placeholders(train, **{"1B": "200k"}), *TINY]
-    bucket.put("web/manual.txt", pydoc.render_doc("builtins", renderer=pydoc.plaintext))
+    bucket.put("web/manual.txt", pydoc.plain(pydoc.render_doc("builtins")))
     bucket.put("code/pydoc.txt", Path(pydoc.__file__).read_text())
     machines = [tmp_path / name for name in ("first", "second", "third", "fourth")]
     for machine in machines:
