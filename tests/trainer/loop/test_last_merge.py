@@ -18,6 +18,8 @@ from trainingkit.sync.local_steps.fragment import Fragment
 from trainingkit_lab.whole_snapshots import load_new
 
 SPARSE = "stream(4, tau=3, keep=0.5)|topk(0.125, chunk=4096)|int2(block=256)"
+DENSE_AUTO = {"codec": "auto", "min_density": 1.0}
+"""With a sparse level, even a merged model gets less than half of the new classes right."""
 
 
 def train(context, *, knows_length, is_costly, has_last_phase):
@@ -32,7 +34,7 @@ def train(context, *, knows_length, is_costly, has_last_phase):
         launch = stack.enter_context(mock.patch.object(Fragment, "launch", autospec=True, side_effect=Fragment.launch))
         if is_costly:
             stack.enter_context(mock.patch.multiple(merge_rule, FREE_BYTES=0, MIN_ALLOWANCE_S=0.0, TIME_SHARE=0.0))
-        settings = {"run": run, "sync": {"codec": "auto"}, "step": {"clip_norm": 0.0}}
+        settings = {"run": run, "sync": DENSE_AUTO, "step": {"clip_norm": 0.0}}
         with trainingkit.attach(model, optimizer, settings) as kit:
             for batch in kit.batches(batches):
                 kit.step(compute_loss, batch)
@@ -62,10 +64,10 @@ def test_merge_is_sent_if_it_is_cheap_or_the_last_steps_taught_something_new(
 
 
 @contextlib.contextmanager
-def attached(context, model, codec, callbacks=()):
+def attached(context, model, sync, callbacks=()):
     optimizer = torch.optim.AdamW(model.parameters(), last_phase.LR)
     run = {"folder": str(context.tmp / "run"), "log_every": 0, "steps": 10 * STEPS}
-    settings = {"run": run, "sync": {"codec": codec}, "step": {"clip_norm": 0.0}}
+    settings = {"run": run, "sync": sync, "step": {"clip_norm": 0.0}}
     with (
         pretend_link(context, 4e3),
         mock.patch("trainingkit.report.page.print_run_and_report"),
@@ -91,7 +93,7 @@ def save_in_mid_run(context, codec, kind, savers):
                 saved.append(save(kit.local_model, kind))
 
     validation = last_phase.draw(100, 0, last_phase.CLASSES, seed=0)
-    with attached(context, model, codec, [Saver()] if kind == "callback" else []) as kit:
+    with attached(context, model, {"codec": codec}, [Saver()] if kind == "callback" else []) as kit:
         for batch in kit.batches([make_batch(step, context.rank) for step in range(2 * STEPS)]):
             kit.step(compute_loss, batch)
             if kit.step_number == STEPS:
@@ -139,7 +141,7 @@ def take_snapshot(context, cause, has_last_phase):
     model = Classifier()
     batches = [make_batch(step, context.rank, has_last_phase=has_last_phase) for step in range(2 * STEPS)]
     with mock.patch.object(Fragment, "launch", autospec=True, side_effect=Fragment.launch) as launch:
-        with attached(context, model, "auto") as kit:
+        with attached(context, model, DENSE_AUTO) as kit:
             for batch in kit.batches(batches):
                 if cause == "signal" and kit.step_number == STEPS - 4:
                     signal.raise_signal(signal.SIGTERM)
