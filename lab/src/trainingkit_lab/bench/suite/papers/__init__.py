@@ -35,6 +35,8 @@ if TYPE_CHECKING:
     from trainingkit_lab.bench.suite.papers.runs import Runs
 
 RECIPES, EXPERTS = "recipes", "experts"
+EXPERT_STEPS = 2000
+"""The length of the part `experts`. After 500 steps, the plain loop's mixtures are not yet ahead of dense models."""
 DEFAULT_WORKLOADS = {RECIPES: ("gpt", "qwen3-moe", "bert", "resnet", "vit"), EXPERTS: tuple(DENSE)}
 STEP_SHARES = (1.0, 0.5, 0.25)
 MEAN, WORST = "mean over seeds", "worst seed"
@@ -59,7 +61,7 @@ class PapersSettings(CachedSettings):
     workloads: tuple[Annotated[str, one_of(WORKLOADS)], ...] | None = Field(default=None, min_length=1)
     """Separated by commas: gpt, qwen3-moe, deepseek-v3, bert, resnet and vit. Default: those of the part."""
     steps: int | None = Field(default=None, ge=8)
-    """Steps of each run. Default: 500 to 1,200, depending on the workload."""
+    """Steps of each run. Default: 500 to 1,200, depending on the workload, and 2,000 for the part experts."""
     seeds: int = Field(default=3, ge=1)
     """Runs of each kind. The first seed also tunes the plain loop."""
     link: Annotated[str, parsed_by(parse_rate)] = "20mbit"
@@ -76,7 +78,8 @@ class PapersSettings(CachedSettings):
 
     def sized(self, workload: Workload) -> Workload:
         """Return a workload with the steps that were asked for."""
-        return replace(workload, steps=self.steps or workload.steps)
+        default_steps = EXPERT_STEPS if self.part == EXPERTS else workload.steps
+        return replace(workload, steps=self.steps or default_steps)
 
 
 def measure(settings: PapersSettings, context: Context) -> list[dict[str, Any]]:
