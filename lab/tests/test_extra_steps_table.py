@@ -38,6 +38,12 @@ def test_eight_replicas_from_scratch_are_charged_the_measured_steps() -> None:
     assert Pretraining(8, uses_muon=False).extra_steps(level, {}) == pytest.approx(measured, abs=0.002)
 
 
+@pytest.mark.parametrize("level", adapt_levels([*SHORT_DELAY_LEVELS, *LOCAL_STEP_LEVELS], 8, is_lockstep=True), ids=str)
+def test_a_further_replica_never_lowers_the_charge(level: Level) -> None:
+    charges = [typical_extra_steps(level, replicas) for replicas in range(3, 40)]
+    assert charges == sorted(charges)
+
+
 def test_unmeasured_replicas_cost_steps_by_their_square_root() -> None:
     level = replace(LOCAL_STEP_LEVELS[5], reply=1.0, scale_mean=True)
     assert typical_extra_steps(level, 64) == pytest.approx(2 * typical_extra_steps(level, 16))

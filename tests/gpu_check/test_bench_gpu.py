@@ -125,14 +125,23 @@ def test_one_rank_is_enough_to_fail_a_streaming_check(changes: dict[str, Any], p
     assert problem in result.summary
 
 
-@pytest.mark.gpu(2)
-def test_default_checks_pass_on_two_gpus(tmp_path: Path) -> None:
+@pytest.mark.parametrize(
+    "gpus",
+    [
+        pytest.param(1, marks=pytest.mark.gpu(1, simulated=True)),
+        pytest.param(2, marks=pytest.mark.gpu(2)),
+        pytest.param(8, marks=pytest.mark.gpu(8, simulated=True)),
+    ],
+)
+def test_default_checks_pass(tmp_path: Path, gpus: int) -> None:
     done = run_cli([*COMMAND, *NO_LIMIT], cwd=tmp_path, deadline_s=DEADLINE_S)
     print(done.stdout, done.stderr)
     checks = read_checks(tmp_path)
-    expected = ["skipped" if name in ("train-124m", "launch-124m") else "passed" for name in CHECKS]
+    skipped = ["train-124m", "launch-124m", *(["sharding"] if gpus == 1 else [])]
+    expected = ["skipped" if name in skipped else "passed" for name in CHECKS]
     assert read_statuses(tmp_path) == expected, json.dumps(checks, indent=1)
-    assert all("NCCL within the host" in checks[name]["summary"] for name in ("train-21m", "launch-21m"))
+    for name in ("train-21m", "launch-21m"):
+        assert ("NCCL within the host" in checks[name]["summary"]) == (gpus > 1)
     pasted = done.stdout.split("```")[1]
     assert f"torch {torch.__version__}" in pasted and "launch-21m passed" in pasted and len(pasted.splitlines()) < 15
     assert "tk1://" not in json.dumps(checks)

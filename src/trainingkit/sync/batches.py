@@ -26,12 +26,14 @@ def split_into_batches(tensors: Sequence[Tensor]) -> list[slice]:
     """Return consecutive ranges of some tensors on one device."""
     limit = batch_elements(tensors[0])
     starts = []
-    room = -1
+    is_open = False
+    room = 0
     for index, tensor in enumerate(tensors):
         elements = tensor.numel()
         is_large = MIN_MEMBERS * elements > limit
-        if is_large or elements > room:
+        if is_large or not is_open or elements > room:
             starts.append(index)
             room = limit
-        room = -1 if is_large else room - elements
+        is_open = not is_large
+        room -= elements
     return [slice(start, stop) for start, stop in zip(starts, [*starts[1:], len(tensors)], strict=True)]

@@ -304,7 +304,7 @@ class _CompressionBuilder:
             contract=self.contract,
             load=self._plan_loads(traffic),
             rows_exchange=RowExchange(control, Measurement.width(), self.options.deadline),
-            probe=RateProbe(control, network.plan),
+            probe=RateProbe(control, network.plan, self.options.deadline),
             prepare=self._compile,
             embeddings=self.options.embeddings,
             traffic=traffic,

@@ -10,6 +10,7 @@ from typing import Any
 
 import pytest
 import torch
+import torch.distributed as dist
 from torch import nn
 from torch.nn.parallel import DistributedDataParallel
 
@@ -17,11 +18,14 @@ import trainingkit as tk
 from ranks import Context, Pool
 from support.compressed_models import digest
 from support.slow_link import pretend_link
+from trainingkit.cluster.deadline import MIN_TIMED_STEPS, Deadline
+from trainingkit.cluster.groups import new_group
 from trainingkit.sync import build
 from trainingkit.sync.auto import link_probe
 from trainingkit.sync.auto.levels import Level, LevelChange, read_changes, write_change
 from trainingkit.sync.auto.link_probe import Network, RateProbe, probe_network
 from trainingkit.sync.auto.policy import AutoSettings
+from trainingkit.sync.control import RowExchange
 
 VOCABULARY, WIDTH = 512, 128
 FP32_BYTES = 4 * (2 * VOCABULARY + WIDTH) * WIDTH
@@ -270,6 +274,28 @@ def test_ranks_probe_once_and_keep_the_rate_of_a_link_that_is_not_slower(pool: P
     rate, probed = results[0]
     assert results == [results[0]] * 3
     assert rate == RATE and len(probed) == 1
+
+
+def probe_while_the_last_host_is_late(context: Context) -> float:
+    deadline = Deadline([[0], [1], [2]], root_host=0)
+    for _ in range(2 * MIN_TIMED_STEPS):
+        deadline.step_done(0.0, lag=3)
+    group = new_group(range(3), 60)
+    first = RowExchange(group, 1, deadline)  # A group's first collective waits for all ranks.
+    first.start([1.0])
+    first.finish()
+
+    if context.rank == 2:
+        dist.barrier(context.group)
+    rate = RateProbe(group, None, deadline).measure(0.0)
+    if context.rank != 2:
+        dist.barrier(context.group)
+    dist.barrier(context.group)
+    return rate
+
+
+def test_a_late_host_cancels_the_probe_instead_of_stalling_the_others(pool: Pool) -> None:
+    assert pool.run(probe_while_the_last_host_is_late, 3) == [0.0] * 3
 
 
 def probe_simulated_link(context: Context, hosts: str, rate: float) -> tuple[Network, float]:

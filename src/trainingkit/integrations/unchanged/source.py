@@ -303,7 +303,8 @@ class TrainerSource:
         is_valid = self._reports is None or self._accept(self._reports.values())
         if math.isfinite(grad_norm) or not self._accumulator.can_exchange_in_backward:
             return is_valid
-        return not self._recover_deferred_pass() and is_valid
+        lacked_memory = self._recover_deferred_pass()
+        return is_valid and not lacked_memory
 
     def _recover_deferred_pass(self) -> bool:
         """Return whether any worker has sent NaN for lack of memory, and shrink its passes. All workers call it."""
@@ -440,7 +441,7 @@ class TrainerSource:
             return False
         if self._splitter.has_batch_norm:  # `finish` overwrites the statistics, which the graph has saved.
             return False
-        if self._plan.is_guarded:
+        if self._plan.is_guarded:  # Its report must cover backward, and is sent before the exchange.
             return False
         return self._accumulator.can_exchange_in_backward and self._pass.may_defer_backward
 

@@ -4,7 +4,8 @@
 
 Streaming is charged what `measured_steps` lists. Between two measured sizes of the messages, the charge is
 interpolated. Every other case follows one rule: the extra steps of the nearest measured case grow with the square root
-of the compression, and with that of the number of replicas. More bits than were measured earn no credit.
+of the compression, and with that of the number of replicas. More bits than were measured earn no credit, and a further
+replica never lowers the charge.
 
 The other levels have no such table. Their constants are rough fits to short runs of small models.
 Only sums, products and square roots are used, so that all ranks get the same bits.
@@ -144,15 +145,23 @@ class Pretraining:
 def _streaming_extra_steps(level: Level, replicas: int, *, from_scratch: bool) -> float:
     """Return the extra steps of a streamed level, by the rule in the module's docstring."""
     curves = _list_curves(has_short_delay=level.tau <= 1, from_scratch=from_scratch)
+    if replicas <= 2:
+        return _scale_nearest_curve(curves, level, replicas)
+
+    # The curves come from different tasks, so that of more replicas may lie lower.
+    covered = min(replicas, max(curves))
+    highest = max(_scale_nearest_curve(curves, level, count) for count in range(min(3, covered), covered + 1))
+    # Only easy tasks were measured on more replicas, and those must not look cheaper than two.
+    return max(highest * math.sqrt(replicas / covered), min(curves[2].values()))
+
+
+def _scale_nearest_curve(curves: Mapping[int, Mapping[float, float]], level: Level, replicas: int) -> float:
+    """Return a level's extra steps by the curve whose number of replicas is nearest."""
     sparsity = _find_sparsity(level.bits_per_step, level.bits_per_step * level.reply_size)
     nearest = min(curves, key=lambda count: max(count / replicas, replicas / count))
     if level.keep:  # Without `keep`, more bits mean a shorter period, and so fresher shared weights.
         sparsity = max(sparsity, min(curves[nearest]))
-    extra_steps = _interpolate(curves[nearest], sparsity) * math.sqrt(replicas / nearest)
-    if replicas == 2:
-        return extra_steps
-    # Only easy tasks were measured on more replicas, and those must not look cheaper than two.
-    return max(extra_steps, min(curves[2].values()))
+    return _interpolate(curves[nearest], sparsity) * math.sqrt(replicas / nearest)
 
 
 def _list_curves(*, has_short_delay: bool, from_scratch: bool) -> dict[int, dict[float, float]]:

@@ -20,6 +20,7 @@ from typing import cast
 import torch
 import torch.distributed as dist
 
+from trainingkit.cluster.deadline import Deadline
 from trainingkit.cluster.groups import GROUP_SOCKETS
 from trainingkit.cluster.machine import host_key
 from trainingkit.cluster.point_to_point import Transfers, TransferWaiter
@@ -131,15 +132,17 @@ class RateProbe:
     Args:
         group: A Gloo group that is idle during `measure`.
         plan: The compressed exchange, if each host's link has been measured.
+        deadline: A host that misses it cancels the probe, so that the others need not wait for it.
     """
 
-    def __init__(self, group: dist.ProcessGroup, plan: ExchangePlan | None) -> None:
+    def __init__(self, group: dist.ProcessGroup, plan: ExchangePlan | None, deadline: Deadline | None = None) -> None:
         self._group = group
         self._plan = plan
+        self._arrivals = RowExchange(group, 1, deadline)
         self._waiter = TransferWaiter(group)
 
     def measure(self, drain_s: float) -> float:
-        """Return the bytes per second, equally on all ranks. All ranks must call this.
+        """Return the bytes per second, or 0 if a host is late. All ranks must call this, and get the same result.
 
         Args:
             drain_s: How long the messages in flight may need. They would share the link with the probe.
@@ -148,8 +151,9 @@ class RateProbe:
             RuntimeError: If another rank has failed.
             PeerLost: The same, if a control message shows it.
         """
-        max_over_ranks(self._group, [0.0])  # The last rank starts its message only now.
-        time.sleep(drain_s)
+        if not all(_gather_scalar(self._arrivals, 1.0)):
+            return 0.0
+        time.sleep(drain_s)  # The last rank has only just started its message.
         empty_s = min(self._time_transfer(1) for _ in range(2))
         last = time_transfers(self._time_transfer, RATE_PROBE_BYTES, empty_s=empty_s, enough_s=GROWTH_ENOUGH_S)
         total_s = min(last.seconds, self._time_transfer(last.n_bytes))  # Noise only adds time.

@@ -38,7 +38,10 @@ REFUTED_FACTOR = 2.0
 """Once a probe has shown that slow exchanges were not the link's fault, they must become this much slower to count."""
 
 ProbeRate = Callable[[Link], float]
-"""Measures the link's bytes per second, given a link on which the messages in flight would certainly arrive."""
+"""Measures the link's bytes per second, given a link on which the messages in flight would certainly arrive.
+
+The result is 0 if a late host has cancelled the probe.
+"""
 
 
 class StepHistory:
@@ -203,8 +206,11 @@ class LinkMonitor:
 
     def _lower_if_confirmed(self, observed: float) -> bool:
         """Probe the link after slow transfers at the rate `observed`, and return whether `link` has changed."""
+        probed = self._probe(Link(observed, self.link.latency_s))
+        if not probed:  # The late host explains the slow transfers too.
+            return False
         # Both are lower bounds. The probe uses Gloo, which may be slower than the exchange's own path.
-        rate = max(observed, self._probe(Link(observed, self.link.latency_s)))
+        rate = max(observed, probed)
         self._steps_since_probe = 0
         self._refuted_rate = observed if observed * SLOWER_FACTOR < rate else math.inf
         if rate * SLOWER_FACTOR >= self.link.bytes_per_s:

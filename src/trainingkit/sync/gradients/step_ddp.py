@@ -177,6 +177,11 @@ class StepDDP(VectorsLastDDP):
             self.complete()
         self._exchange_open = False
 
+    @property
+    def can_send_nan(self) -> bool:
+        """Whether a failed backward pass has left a gradient unsent, through which the other ranks can learn of it."""
+        return not self._exchange_open or bool(self._list_unreached(self._module_cache.list_trainable()))
+
     def send_nan(self) -> None:
         """Finish the exchange of a failed backward pass by sending NaN, so that every rank skips the step."""
         trainable = self._trainable_now()

@@ -140,7 +140,7 @@ class Summarizer:
     """Summarizes the same tensors again and again. It plans their batches anew only if their forms have changed."""
 
     def __init__(self) -> None:
-        self._forms: tuple[list[str], list[Any]] = [], []
+        self._planned_for: list[tuple[str, Any]] = []
         self._batches: list[_Batch] = []
         self._batch_of: dict[str, _Batch] = {}
         self._names: list[str] = []
@@ -159,10 +159,10 @@ class Summarizer:
         return batch.select(_compute_values([batch], named).cpu(), name)
 
     def _plan(self, named: Mapping[str, Tensor]) -> None:
-        forms = list(named), list(map(_FORM, named.values()))
-        if forms == self._forms:
+        named_forms = list(zip(named, map(_FORM, named.values()), strict=True))
+        if named_forms == self._planned_for:
             return
-        self._forms = forms
+        self._planned_for = named_forms
         self._batches = [_Batch({name: named[name] for name in names}) for names in _assign_batches(named)]
         self._batch_of = {name: batch for batch in self._batches for name in batch.names}
         self._names = list(self._batch_of)

@@ -220,7 +220,8 @@ class Accumulator:
                 with script_default_device():
                     module.backward(loss if share == 1.0 else loss * share)
             except Exception as error:
-                if not is_out_of_memory(error):
+                # After the last gradient, the other ranks would apply a step whose exchange this one has not awaited.
+                if not (is_out_of_memory(error) and module.can_send_nan):
                     raise
                 self.totals.memory_error = str(error).partition("\n")[0] or type(error).__name__
             finally:

@@ -185,7 +185,7 @@ class Runtime:
 
     @property
     def lag(self) -> int:
-        """The current `Sync.message_lag`. Above 1, the shared weights are noticeably older than each rank's own."""
+        """The current `Sync.message_lag`, which is the number of steps after which small messages are read."""
         return self.sync.message_lag
 
     def record_hosts(self, metrics: StepMetrics, control: Control) -> None:
