@@ -15,14 +15,14 @@ from ranks.collector import leave_out_imports
 from ranks.processes import PRELOAD, TRAINER_PRELOAD
 from support.buckets import Bucket, hide_credentials, new_bucket
 from support.system import require_lab
+from trainingkit.compat.hub_timeout import limit_hub_timeout
 
 pytest_plugins = ["determinism", "kernel_cache", "passed_cases", "processor_time", "scheduling", "tiers"]
 
 os.environ.setdefault("OMP_WAIT_POLICY", "passive")  # read when torch is loaded: threads that wait do not spin
 os.environ["TRAININGKIT_VERBOSE"] = "1"  # Most tests read details. Those of the default screens remove the variable.
 os.environ["SE_OFFLINE"] = "true"  # Selenium would otherwise download a missing browser or driver.
-# A timeout of over 24 days, as a machine may set for a slow mirror, overflows in the HTTP client of huggingface_hub.
-os.environ["HF_HUB_ETAG_TIMEOUT"] = str(min(int(os.environ.get("HF_HUB_ETAG_TIMEOUT") or 10), 86400))
+limit_hub_timeout()
 
 
 def pytest_configure(config: pytest.Config) -> None:

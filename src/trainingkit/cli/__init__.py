@@ -153,6 +153,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
     from trainingkit.cli.output import exit_on_closed_pipe, full_message, one_line, prints_full_message, show_reading
     from trainingkit.cli.recipe_options import translate_familiar_options
     from trainingkit.cluster.garbage_collection import defer_full_collections
+    from trainingkit.compat.hub_timeout import limit_hub_timeout
     from trainingkit.compat.transformers import hide_torchao_import_warnings
     from trainingkit.core.errors import TrainingKitError, explain_broken_import
     from trainingkit.core.exitcodes import BAD_INPUT, FAILED, INTERRUPTED
@@ -164,6 +165,7 @@ def main(arguments: Sequence[str] | None = None) -> None:
         defer_full_collections()  # a trainer resumes them once it has built the model; a launcher needs few
         atexit.register(_skip_last_collections)
     hide_torchao_import_warnings()
+    limit_hub_timeout()
     redirect_library_caches()
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper):
