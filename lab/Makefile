@@ -22,6 +22,7 @@ bench-headline-scripts: BENCH = headline --cases script-sft,script-dpo,script-dp
 bench-headline-targets: BENCH = headline
 bench-headline-targets: JSON = --json $(RESULTS)/headline.json
 bench-network bench-exchange: BENCH = $* --page $(RESULTS)/$*.html
+bench-cluster-pauses: BENCH = cluster --workloads gpt,gpt-3d --pauses-only
 bench-titan-steps: BENCH = titan --parts steps
 bench-titan-link: BENCH = titan --parts link
 bench-papers-experts: BENCH = papers --part experts

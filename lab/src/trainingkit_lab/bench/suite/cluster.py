@@ -7,6 +7,7 @@ root, and the Debian packages dataset-fashion-mnist and wordnet-base, which it c
 Examples:
   trainingkit bench cluster --json cluster.json
   trainingkit bench cluster --workloads vit --link 100mbit --delay 5ms
+  trainingkit bench cluster --workloads gpt-3d --pauses-only
 """
 
 from __future__ import annotations
@@ -38,6 +39,9 @@ HEALTHY, VICTIM = 0, 1
 SLOW_SHARE = 0.5
 KILL_AT = 0.3
 """The fraction of the steps after which a worker is killed."""
+EARLY_KILL_STEP = 20
+STEPS_AFTER_JOIN = 5
+"""With `--pauses-only`, these steps show the usual step time, which a pause does not include."""
 FINISH_S = 1800.0
 CORPUS_CHARACTERS = 2_000_000
 MODEL, DATA = "model.json", "data"
@@ -107,6 +111,8 @@ class ClusterSettings(CachedSettings):
     """Separated by commas: gpt, bert, resnet, vit, and gpt-3d, which has eight ranks. Default: all."""
     steps: int = Field(default=200, ge=50, le=100_000)
     """Steps of each run. The replacement must join before they end."""
+    pauses_only: bool = False
+    """Skip the undisturbed run, kill the worker early, and end soon after the join. No loss is compared."""
     link: Annotated[str, parsed_by(parse_rate)] = "20mbit"
     """Rate of each host's link."""
     delay: Annotated[str, parsed_by(parse_seconds)] = "30ms"
@@ -129,12 +135,13 @@ def measure(settings: ClusterSettings, context: Context) -> list[dict[str, Any]]
         for number, name in enumerate(settings.workloads):
             workload = WORKLOADS[name]
             row: dict[str, Any] = {"workload": name, "layout": " x ".join(workload.axes)}
-            context.show(Status(name, number / len(settings.workloads), text="undisturbed"))
-            with _start_run(settings, workload, folder / f"{name}-undisturbed", victim_share=1.0) as run:
-                row["undisturbed_loss"] = wait_for_final_loss(run)
+            if not settings.pauses_only:
+                context.show(Status(name, number / len(settings.workloads), text="undisturbed"))
+                with _start_run(settings, workload, folder / f"{name}-undisturbed", victim_share=1.0) as run:
+                    row["undisturbed_loss"] = wait_for_final_loss(run)
             context.show(Status(name, (number + 0.5) / len(settings.workloads), text="with a kill"))
             with _start_run(settings, workload, folder / name, victim_share=SLOW_SHARE) as run:
-                row |= _kill_and_replace(run, workload, settings.steps)
+                row |= _kill_and_replace(run, workload, settings)
             rows.append(row)
     return rows
 
@@ -175,8 +182,8 @@ def _write_inputs(workload: Workload, folder: Path, cache: Path) -> None:
     (folder / DATA / "definitions.txt").write_text(definitions[:CORPUS_CHARACTERS], encoding="utf-8")
 
 
-def _kill_and_replace(run: LabRun, workload: Workload, steps: int) -> dict[str, Any]:
-    """Kill one of the victim's workers, let the run finish, and return what that has cost the healthy replica."""
+def _kill_and_replace(run: LabRun, workload: Workload, settings: ClusterSettings) -> dict[str, Any]:
+    """Kill one of the victim's workers, let the run continue, and return what that has cost the healthy replica."""
     healthy = run.names([HEALTHY])
 
     def first_step(world_size: int, since_s: float, number: int = 0) -> Step | None:
@@ -184,7 +191,8 @@ def _kill_and_replace(run: LabRun, workload: Workload, steps: int) -> dict[str, 
         return next((step for step in later if step.world_size == world_size), None)
 
     ranks = 2 * workload.replica_ranks
-    before = run.until(lambda: first_step(ranks, 0.0, round(KILL_AT * steps)), "steps", deadline_s=FINISH_S)
+    kill_step = EARLY_KILL_STEP if settings.pauses_only else round(KILL_AT * settings.steps)
+    before = run.until(lambda: first_step(ranks, 0.0, kill_step), "steps", deadline_s=FINISH_S)
     assert before is not None
     killed_s = time.time()
     run.kill_worker(VICTIM, before.attempt, rank=ranks - 1)
@@ -192,7 +200,12 @@ def _kill_and_replace(run: LabRun, workload: Workload, steps: int) -> dict[str, 
     assert alone is not None
     together = run.until(lambda: first_step(ranks, alone.time_s), "step with the replacement", deadline_s=START_S)
     assert together is not None
-    loss = wait_for_final_loss(run)
+    loss = None
+    if settings.pauses_only:
+        last_step = together.number + STEPS_AFTER_JOIN
+        run.until(lambda: first_step(ranks, alone.time_s, last_step), "steps after the join", deadline_s=START_S)
+    else:
+        loss = wait_for_final_loss(run)
     history = run.history
     samples = history.tokens_by_host(together.attempt)
     return {
@@ -221,7 +234,8 @@ def summarize(settings: ClusterSettings, rows: list[dict[str, Any]]) -> Result:
         pause_s = max(row["kill_pause_s"], row["join_pause_s"])
         checks.append(make_check(f"steps_lost@{name}", row["steps_lost"], "<= 1", unit="count"))
         checks.append(make_check(f"pause_s@{name}", pause_s, "<= 3", unit="s"))
-        checks.append(make_check(f"loss_gap@{name}", abs(row["loss"] / row["undisturbed_loss"] - 1), "<= 0.03"))
+        if not settings.pauses_only:
+            checks.append(make_check(f"loss_gap@{name}", abs(row["loss"] / row["undisturbed_loss"] - 1), "<= 0.03"))
     rounded = [
         {key: round(value, 4) if isinstance(value, float) else value for key, value in row.items()} for row in rows
     ]
