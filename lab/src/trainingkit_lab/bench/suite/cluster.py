@@ -42,7 +42,8 @@ KILL_AT = 0.3
 EARLY_KILL_STEP = 20
 STEPS_AFTER_JOIN = 5
 """With `--pauses-only`, these steps show the usual step time, which a pause does not include."""
-FINISH_S = 1800.0
+FINISH_S = 3600.0
+"""It only detects a hang. The long runs of `bench papers` may share a busy machine."""
 CORPUS_CHARACTERS = 2_000_000
 MODEL, DATA = "model.json", "data"
 NOTES = [
