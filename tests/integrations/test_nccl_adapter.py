@@ -10,6 +10,7 @@ import torch.distributed as dist
 from torch.distributed import _functional_collectives as functional
 
 from support.gpu_sync_runs import device_of
+from support.operator_log import OperatorLog
 from trainingkit.compat.distributed import count_collectives
 from trainingkit.integrations.launched.nccl_adapter import adapt_to_nccl
 
@@ -124,11 +125,11 @@ def check_single_exchange(context):
         own = rows[context.rank].clone().requires_grad_()
         loss = own.square().sum()
         before = count_collectives(group)
-        with torch.autograd.profiler.profile() as profile:
+        with OperatorLog() as log:
             dist.all_reduce(own, getattr(dist.ReduceOp, name), group)
         assert torch.equal(own, functools.reduce(combine, rows))
         assert count_collectives(group) == before + 1
-        assert "c10d::allreduce_" not in {event.name for event in profile.function_events}
+        assert "c10d::allreduce_" not in log.names
         loss.backward()  # As with Gloo, the reduction has not invalidated the saved tensor.
     adapt_to_nccl(group, keeps_sum_order=True)
     totals = [rows[context.rank].clone() for _ in range(2)]

@@ -17,6 +17,7 @@ from torch.utils.data import DataLoader, DistributedSampler
 import trainingkit as tk
 from ranks import Context, Pool
 from support.compressed_models import INT4, compressed, wrapped
+from support.operator_log import OperatorLog
 from support.small_runs import Net, batches, config, loss_fn, open_rank, samples
 from trainingkit.cluster import groups
 from trainingkit.cluster.network import borrowed_socket
@@ -70,10 +71,10 @@ def list_backward_collectives(context: Context) -> list[str]:
 
     model = Branches(nn.Linear(4, 1) for _ in range(3))
     ddp = wrapped(model)
-    with compressed(ddp), torch.autograd.profiler.profile() as profile:
+    with compressed(ddp), OperatorLog() as log:
         ddp(torch.ones(4)).backward()
     assert [None if layer.bias.grad is None else layer.bias.grad.item() for layer in model] == [0.5, 0.5, None]
-    return [event.name for event in profile.function_events if event.name.startswith("c10d::all")]
+    return [name for name in log.names if name.startswith("c10d::all")]
 
 
 def test_used_parameters_are_found_without_a_ring_all_reduce(pool: Pool) -> None:

@@ -1,7 +1,9 @@
 """What streaming adds to a step does not depend on the number of tensors. A plain loop is the reference."""
 
 import contextlib
+import threading
 from collections import Counter
+from unittest import mock
 
 import pytest
 import torch
@@ -12,6 +14,7 @@ import trainingkit
 from simulated_cuda import trace
 from support.generated_loops import launched
 from support.gpu_sync_runs import device_of
+from support.operator_log import OperatorLog
 
 PERIOD = 2
 CODEC = f"stream({PERIOD})|all|int4(block=64)"
@@ -58,20 +61,29 @@ def stepping(way, layers, device, folder):
         yield step
 
 
+def unflattening_as_one_operator(log):
+    """Count `unflatten_dense_tensors` once. It is one call, but the log would see each view that it makes in C++."""
+    unflatten = torch._C._nn.unflatten_dense_tensors
+
+    def counted(flat, tensors):
+        start = len(log.names)
+        views = unflatten(flat, tensors)
+        if threading.current_thread() is log.thread:
+            log.names[start:] = ["aten::unflatten_dense_tensors"]
+        return views
+
+    return mock.patch.object(torch._C._nn, "unflatten_dense_tensors", counted)
+
+
 def count_work(way, layers, folder):
     """Return the operators and the collectives that the training thread starts in one period, by name."""
     with stepping(way, layers, torch.device("cpu"), folder) as step:
         for _ in range(WARMUP_STEPS):
             step()
-        with torch.autograd.profiler.profile(use_kineto=False) as recorded:
+        with OperatorLog() as log, unflattening_as_one_operator(log):
             for _ in range(PERIOD):
                 step()
-    names = Counter()
-    for event in recorded.function_events:
-        is_nested = event.cpu_parent is not None and event.cpu_parent.name.startswith("aten::")
-        if event.name.startswith(("aten::", "c10d::")) and not is_nested:
-            names[event.name] += 1
-    return names
+    return Counter(log.names)
 
 
 def count_added_work(_context, way, folder):
