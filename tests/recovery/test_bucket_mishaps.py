@@ -52,18 +52,19 @@ def machines(undisturbed: Machines, tmp_path: Path) -> Iterator[Machines]:
     undisturbed.bucket.fault = lambda _: None
 
 
-def start(machines: Machines, hosts: list[Path]) -> list[CliRun]:
-    return machines.start_ranks(hosts, 2, *LAYOUT, f"data.path={machines.bucket.url}/text.txt")
+def start(machines: Machines, hosts: list[Path], device: str = "cpu") -> list[CliRun]:
+    overrides = *LAYOUT, f"data.path={machines.bucket.url}/text.txt", f"run.device={device}"
+    return machines.start_ranks(hosts, 2, *overrides)
 
 
-def lose_all_machines(machines: Machines, failpoint: str) -> None:
+def lose_all_machines(machines: Machines, failpoint: str, device: str = "cpu") -> None:
     """Continue the run on new machines, and destroy them at a failpoint of their first snapshot."""
     safe_step = max(machines.steps(), default=0)
     hosts = [machines.new(), machines.new()]
     for host in hosts:
         machines.points(host).arm(failpoint, safe_step + 1)
         machines.points(host).arm("step.begin", safe_step + 3)  # The run must not end while a thread is held.
-    commands = start(machines, hosts)
+    commands = start(machines, hosts, device)
     machines.wait_at(failpoint, hosts, commands)
     assert first_step(machines.run_folder(hosts[0])) == safe_step
     destroy(commands, hosts)
@@ -72,10 +73,10 @@ def lose_all_machines(machines: Machines, failpoint: str) -> None:
         assert max(machines.steps(), default=0) == safe_step + 2 * is_committed
 
 
-def finish_run(machines: Machines) -> None:
+def finish_run(machines: Machines, device: str = "cpu") -> None:
     safe_step = max(machines.steps())
     hosts = [machines.new(), machines.new()]
-    for command in start(machines, hosts):
+    for command in start(machines, hosts, device):
         finish(command)
     assert first_step(machines.run_folder(hosts[0])) == safe_step and machines.steps()[-1] == STEPS
 
@@ -85,6 +86,19 @@ def test_run_survives_the_loss_of_all_machines_at_each_failpoint(machines: Machi
         lose_all_machines(machines, failpoint)
     finish_run(machines)
     assert_same_weights(machines, undisturbed)
+
+
+@pytest.mark.slow
+@pytest.mark.gpu(4, simulated=True)
+def test_run_on_gpus_survives_the_loss_of_all_machines_at_each_failpoint(machines: Machines, tmp_path: Path) -> None:
+    for failpoint in FAILPOINTS:
+        lose_all_machines(machines, failpoint, "cuda")
+    finish_run(machines, "cuda")
+    with contextlib.ExitStack() as stack:  # A GPU rounds differently, so the CPU's run is no reference.
+        reference = Machines(tmp_path, machines.bucket, stack, "undisturbed-gpus")
+        for command in start(reference, [reference.new(), reference.new()], "cuda"):
+            finish(command)
+    assert_same_weights(machines, reference)
 
 
 def test_run_survives_errors_throttling_and_an_outage(

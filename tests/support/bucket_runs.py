@@ -17,7 +17,7 @@ from safetensors.torch import load
 from ranks import failpoints, until
 from ranks.cli import CliRun, Finished, start_cli
 from support.buckets import Bucket
-from support.elastic_runs import DEADLINE_S, settings
+from support.elastic_runs import DEADLINE_S, own_gpus, settings
 from support.ports import reserve_port
 from trainingkit.core.records import StartRecord, read_records
 from trainingkit.core.runfolder import RunFolder
@@ -86,6 +86,8 @@ class Machines:
         for rank in range(len(hosts) * per_host):
             place = shared | {"RANK": rank, "LOCAL_RANK": rank % per_host, "LOCAL_WORLD_SIZE": per_host}
             variables = {name: str(value) for name, value in place.items()}
+            if "run.device=cuda" in overrides:
+                variables |= own_gpus(rank // per_host, per_host)
             commands.append(self.start(hosts[rank // per_host], *self.train_words(*overrides), env=variables))
         return commands
 

@@ -221,7 +221,9 @@ def list_gpu_cases():
         is_spare = SCENARIOS[name] is as_a_spare
         job = Job(is_script=name.startswith("script."), batch=1 if is_spare else 4, device="cuda")
         # A spare's job has one sample and the script has two micro-batches, so further workers would be idle.
-        options = {"host_workers": 1 if is_spare or job.is_script else 2}
+        # A failpoint holds only one process, so a second worker would not miss the end.
+        has_one_worker = is_spare or job.is_script or SCENARIOS[name] is after_missing_the_end
+        options = {"host_workers": 1 if has_one_worker else 2}
         words = name, "hub" if victim == HUB else "joiner", mishap, "script" if job.is_script else "recipe", "gpu"
         marks = pytest.mark.slow, pytest.mark.gpu(4, simulated=True)
         yield pytest.param(name, victim, mishap, job, options, id="-".join(words), marks=marks)

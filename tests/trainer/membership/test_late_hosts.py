@@ -178,10 +178,17 @@ def test_deterministic_run_waits_for_a_late_host(hosts):
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("preloaded_trainer")
-@pytest.mark.parametrize("seed", range(4))
-def test_run_survives_random_late_messages(hosts, seed):
+@pytest.mark.parametrize(
+    ("seed", "device"),
+    [
+        *((seed, "cpu") for seed in range(4)),
+        # Together, these seeds strike both failpoints of a round.
+        *(pytest.param(seed, "cuda", marks=pytest.mark.gpu(1, simulated=True)) for seed in (2, 4)),
+    ],
+)
+def test_run_survives_random_late_messages(hosts, seed, device):
     draw = random.Random(seed)
-    homes = Homes(hosts, is_script=seed % 2 == 1)
+    homes = Homes(hosts, f"run.device={device}", is_script=seed % 2 == 1)
     homes.begin_mishap()
     homes.resume(1, 2)
     survivors = [0, 1, 2]

@@ -140,6 +140,10 @@ def test_replicas_survive_a_mishap(hosts, name, scenario, victim, mishap, layout
         settings |= SHORT_RUN
     if mishap == "dead link":
         settings |= SHORT_TIMEOUT
+    # Once the others have finished, a host that wakes up cannot tell that from a partition, and waits for them.
+    misses_the_end = (name, mishap, layout) == ("end.begin", "freeze", WHOLE)
+    if misses_the_end:
+        settings |= {"membership.wait_s": 30}
     if layout == WHOLE:  # With three hosts, NCCL still connects the survivors of a loss.
         run = SplitRun(hosts, settings, workers=1, count=3)
     else:
@@ -149,7 +153,9 @@ def test_replicas_survive_a_mishap(hosts, name, scenario, victim, mishap, layout
     scenario(run, victim, name, mishap)
     if scenario is at_the_end and mishap != "dead link":
         run.finish(*(host for host in hosts.commands if host != victim))
-        hosts.commands[victim].wait(60)
+        ended = hosts.commands[victim].wait(60 + 30 * misses_the_end)
+        if misses_the_end and ended.code:
+            assert "no majority" in ended.stdout and "membership.wait_s has passed" in ended.stderr, hosts.output()
     else:
         run.finish(*hosts.commands)
 
