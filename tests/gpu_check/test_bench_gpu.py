@@ -143,7 +143,8 @@ def test_default_checks_pass(tmp_path: Path, gpus: int) -> None:
     for name in ("train-21m", "launch-21m"):
         assert ("NCCL within the host" in checks[name]["summary"]) == (gpus > 1)
     pasted = done.stdout.split("```")[1]
-    assert f"torch {torch.__version__}" in pasted and "launch-21m passed" in pasted and len(pasted.splitlines()) < 15
+    assert f"torch {torch.__version__.partition('+')[0]}" in pasted  # The CUDA version has a line of its own.
+    assert "launch-21m passed" in pasted and len(pasted.splitlines()) < 15
     assert "tk1://" not in json.dumps(checks)
     assert done.code == 0
     assert [path.name for path in tmp_path.iterdir()] == ["gpu-report.json"]
