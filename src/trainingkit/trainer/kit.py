@@ -183,7 +183,7 @@ class Kit:
         if session.membership is not None:
             session.membership.notify = self._report_waiting
         if start is None:
-            watch_compression(runtime.sync, self._events, resumed=True)
+            watch_compression(runtime.sync, self._events, step=state.step, resumed=True)
             self._events.flush()
         else:
             report_start(state, runtime.sync, self._events, resumed=start.state is not None)

@@ -13,7 +13,7 @@ from support.elastic_runs import changes, check_replicas, expected_seen, global_
 from support.open_runs import TWO_STEPS
 from support.promises import read_weights
 from trainingkit.core.logging import LOG
-from trainingkit.core.records import EvalRecord
+from trainingkit.core.records import EvalRecord, EventRecord
 from trainingkit.recovery.layout import newest_good, published_path
 from trainingkit.recovery.manifest import PER_RANK, read_index
 from trainingkit.recovery.writing import rank_file
@@ -50,6 +50,8 @@ def test_a_joiner_that_will_stream_receives_only_the_progress(open_run):
 
     assert "Downloading only the progress" in open_run.hosts.commands[1].stdout()
     joined = max(changes(open_run.hosts.run(1), "join"), key=lambda event: event.detail["received_bytes"])
+    levels = [event for event in records_of(open_run.hosts.run(0), EventRecord) if event.event == "rung"]
+    assert min(event.step for event in levels) >= joined.step >= 6
     assert joined.detail["copied_bytes"] == 0
     assert joined.detail["received_bytes"] < 2 * sum(parameter.numel() for parameter in Counting().parameters())
     before_join = expected_seen(global_batches(open_run.hosts.run(0), [3] * 6))

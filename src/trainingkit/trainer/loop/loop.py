@@ -211,7 +211,7 @@ class Loop:
         if self.is_running:
             self._requested_save_step = -math.inf
             self._track_snapshot_memory()
-            watch_compression(runtime.sync, self.events, resumed=True)
+            watch_compression(runtime.sync, self.events, step=self.state.step, resumed=True)
             self.events.world_change()
 
     def save_due(self) -> None:

@@ -36,25 +36,27 @@ def report_start(state: TrainState, sync: Sync, events: Dispatcher, *, resumed: 
         events.notify("resume", text)
     elif resumed:
         events.notify("resume", f"Continuing after step {state.step}.", {"continues": True})
-    watch_compression(sync, events, resumed=resumed)
+    watch_compression(sync, events, step=state.step, resumed=resumed)
     if text := unused_codec_notice(sync, state.model):
         events.notify("codec", text)
     if text := _short_run_notice(sync, total):
         events.notify("sync", text)
 
 
-def watch_compression(sync: PolicyHooks, events: Dispatcher, *, resumed: bool) -> None:
-    """Record the initial compression level, and report every later change of level or bucket format."""
+def watch_compression(sync: PolicyHooks, events: Dispatcher, *, step: int, resumed: bool) -> None:
+    """Record the compression level after `step`, and report every later change of level or bucket format."""
     effects = LevelEffects(exact_option="--set sync.codec=none")
+    uncounted_steps = step - sync.exchanges  # A policy counts from zero again after a change of members.
 
     def on_format(choice: FormatChoice) -> None:
         events.write_shared(lambda run: write_format_choice(run.decisions, choice))
-        events.event(choice.step, "values", Detail(f"The number format is chosen per bucket: {choice.reason}."))
+        text = f"The number format is chosen per bucket: {choice.reason}."
+        events.event(uncounted_steps + choice.step, "values", Detail(text))
 
     def on_change(change: LevelChange) -> None:
         events.write_shared(lambda run: write_change(run.decisions, change))
         text = f"{change.level.description}: {change.reason}."
-        events.event(change.step, "rung", Detail(text, brief=effects.take_news(change.level)))
+        events.event(uncounted_steps + change.step, "rung", Detail(text, brief=effects.take_news(change.level)))
 
     sync.listen(on_change=on_change, on_format=on_format)
     policy = sync.policy
