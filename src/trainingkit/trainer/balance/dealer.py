@@ -57,6 +57,8 @@ FIRST_REFRESH, MAX_REFRESH = 4, 64
 """Unequal ranks adopt the latest fit silently, at intervals that double between these numbers of steps."""
 EARLY_GAIN, EARLY_GAIN_S = 0.5, 5.0
 """After a membership change, one step's timings cause a rebalance if it saves both this fraction and these seconds."""
+REPEATED_EARLY_GAIN = 0.25
+"""This fraction suffices if two steps in a row show it, and each would repay the cost of the change."""
 OTHER_LOADER = "batch.global has no effect, and batches are not balanced, because this loop has a loader of its own."
 UNSUPPORTED_LOADER = (
     "Batches are split equally because this loader does not support load balancing. Use a DataLoader with a "
@@ -127,6 +129,7 @@ class Dealer(Balancer):
         self._batches: deque[tuple[Work, ...]] = deque(maxlen=2)
         self._age, self._refresh_at = 0, FIRST_REFRESH
         self._has_new_members = False
+        self._had_early_gain = False
         self._has_late_ranks = False
 
     @property
@@ -462,7 +465,12 @@ class Dealer(Balancer):
             return None
         speeds = tuple(Speed(each.samples_s / each.dealt.samples) for each in timings)
         gain = self._gain(self.speeds, speeds)
-        if gain < EARLY_GAIN or gain * max(each.samples_s for each in timings) < EARLY_GAIN_S:
+        gain_s = gain * max(each.samples_s for each in timings)
+        has_gain = gain >= REPEATED_EARLY_GAIN and gain_s >= CHANGE_COST_S
+        is_repeated = has_gain and self._had_early_gain
+        self._had_early_gain = has_gain
+        is_large = gain >= EARLY_GAIN and gain_s >= EARLY_GAIN_S
+        if not (is_large or is_repeated):
             return None
         self.speeds = speeds
         highest = max(self.longest)
