@@ -19,6 +19,13 @@ def seed_generators(seed: int, device_type: str) -> None:
         torch.cuda.manual_seed(seed)
 
 
+def seed_all_devices(seed: int) -> None:
+    """Seed the generators of the CPU and of every GPU."""
+    torch.default_generator.manual_seed(seed)
+    if torch.cuda.is_available():
+        torch.cuda.manual_seed_all(seed)
+
+
 @contextlib.contextmanager
 def seeded(seed: int, device_type: str) -> Iterator[None]:
     """Apply `seed_generators` in this context, and then restore those generators."""

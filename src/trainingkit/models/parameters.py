@@ -63,17 +63,20 @@ class ModuleCache:
         self.modules: list[nn.Module] = []
         self.parameters: list[nn.Parameter] = []
         self._views: list[Iterable[Any]] = []
+        self._empty_tables: list[Any] = []
         self._members: list[Any] = []
 
     def changed(self) -> bool:
         """Refresh the cache, and return whether a module, parameter or buffer was added, replaced or removed."""
         members = [*chain.from_iterable(self._views)]
-        if members and len(members) == len(self._members) and all(map(is_, members, self._members, strict=False)):
+        has_same_count = len(members) == len(self._members) and not any(self._empty_tables)
+        if members and has_same_count and all(map(is_, members, self._members, strict=False)):
             return False
         self.modules, self.parameters = modules_of(self.model), parameters_of(self.model)
         tables = [table(each) for each in self.modules for table in (child_table, parameter_table, buffer_table)]
         live = all(isinstance(table, dict) for table in tables)  # TorchScript returns copies, not live views.
-        self._views = [table.values() for table in tables] if live else []
+        self._views = [table.values() for table in tables if table] if live else []
+        self._empty_tables = [table for table in tables if not table]  # Most are, and these are faster to check.
         self._members = [*chain.from_iterable(self._views)]
         return True
 

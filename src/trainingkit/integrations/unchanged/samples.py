@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from trainingkit.compat import trainer as private
-from trainingkit.device import HostCopy, host_buffer, host_values, is_gpu, keep_host_values
+from trainingkit.device import HostCopy, host_buffer, host_values, is_gpu, keep_host_values, to_device
 from trainingkit.integrations.unchanged.batches import MicroBatch
 from trainingkit.integrations.unchanged.media import locate_media
 from trainingkit.trainer.batch import IGNORED
@@ -90,7 +90,9 @@ class Samples:
             if isinstance(values, list):
                 inputs[name] = [values[row] for row in rows]
             elif isinstance(values, Tensor) and rows == list(range(len(values))):
-                inputs[name] = values.clone()  # Indexing would wait for a GPU.
+                inputs[name] = values.clone()
+            elif isinstance(values, Tensor):  # Indexing with a list would wait for a GPU.
+                inputs[name] = values[to_device(torch.tensor(rows, dtype=torch.int64, device="cpu"), values.device)]
             else:
                 inputs[name] = values[rows]
             if name in self._on_host and is_gpu(inputs[name].device):

@@ -19,6 +19,7 @@ import torch
 from torch.utils.data import DataLoader, Dataset, Sampler
 
 from trainingkit.device import gpu_rng_state, set_gpu_rng_state
+from trainingkit.device.generators import seed_all_devices
 from trainingkit.recovery.jsonstate import decode_arrays, encode_arrays
 
 SEARCHED_SUFFIXES = ("sampler", "dataset")
@@ -90,7 +91,7 @@ def seed_all(seed: int) -> None:
     """Seed all global generators."""
     random.seed(seed)
     np.random.seed(seed % 2**32)
-    torch.manual_seed(seed)
+    seed_all_devices(seed)
 
 
 def _base64_to_tensor(text: str) -> torch.Tensor:
