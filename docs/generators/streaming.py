@@ -30,11 +30,12 @@ def measured_steps() -> str:
     lines = []
     for row in MEASURED_STEPS:
         reply = f"{row.reply_bits:.2f}" if row.replicas > 2 else ""
-        figures = ["" if steps is None else f"{steps:.0%}" for steps in (row.median, row.from_scratch, row.finetuning)]
+        kinds = row.median, row.from_scratch, row.finetuning, row.muon
+        figures = ["" if steps is None else f"{steps:.0%}" for steps in kinds]
         case = row.replicas, row.delay, f"{row.bits:.2f}", reply
         lines.append((*case, row.tasks, row.seeds, *figures))
     columns = ("Hosts", "Delay", "Bits", "Reply bits", "Tasks", "Seeds")
-    return table((*columns, "Extra steps", "From scratch", "Fine-tuning"), lines)
+    return table((*columns, "Extra steps", "From scratch", "Fine-tuning", "Muon"), lines)
 
 
 def charged_steps() -> str:

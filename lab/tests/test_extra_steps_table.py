@@ -38,6 +38,16 @@ def test_eight_replicas_from_scratch_are_charged_the_measured_steps() -> None:
     assert Pretraining(8, uses_muon=False).extra_steps(level, {}) == pytest.approx(measured, abs=0.002)
 
 
+@pytest.mark.parametrize("level", [SHORT_DELAY_LEVELS[0], LOCAL_STEP_LEVELS[2]], ids=str)
+def test_only_a_long_run_with_muon_is_charged_as_little_as_the_median_task(level: Level) -> None:
+    rows = json.loads((RESULTS / "streaming-hosts.json").read_text())["rows"]
+    (worth,) = (row["worth"] for row in rows if (row["task"], row["method"]) == ("muon", str(level)))
+    median = Pretraining(2, uses_muon=False).extra_steps(level, {})
+    long, short = (Pretraining(2, uses_muon=True, steps=steps).extra_steps(level, {}) for steps in (2000, 200))
+    assert long == pytest.approx(max(median, 1 / worth - 1), abs=0.002)
+    assert short > long
+
+
 @pytest.mark.parametrize("level", adapt_levels([*SHORT_DELAY_LEVELS, *LOCAL_STEP_LEVELS], 8, is_lockstep=True), ids=str)
 def test_a_further_replica_never_lowers_the_charge(level: Level) -> None:
     charges = [typical_extra_steps(level, replicas) for replicas in range(3, 40)]

@@ -21,6 +21,7 @@ from trainingkit.sync.every import Stream, parse_every
 from trainingkit_lab.bench.result import read
 from trainingkit_lab.bench.suite.streaming.settings import (
     FINETUNING_TASKS,
+    MUON,
     RIVALS,
     SHUFFLED_TASKS,
     SPLIT_TASKS,
@@ -41,12 +42,12 @@ class Case(NamedTuple):
     reply_bits: float
 
 
-def group_runs(folder: Path) -> dict[Case, list[Row]]:
+def group_runs(folder: Path, *, uses_muon: bool = False) -> dict[Case, list[Row]]:
     """Return the stored rows that count for each case, one per task."""
     groups = defaultdict[Case, list[Row]](list)
     for name in RESULT_FILES:
         for row in read(folder / name).rows:
-            if (case := _find_case(row)) is not None:
+            if (row["task"] == MUON) == uses_muon and (case := _find_case(row)) is not None:
                 groups[case].append(row)
     return dict(sorted(groups.items()))
 
@@ -54,6 +55,7 @@ def group_runs(folder: Path) -> dict[Case, list[Row]]:
 def build_table(folder: Path) -> list[MeasuredSteps]:
     """Return the table for the results in this folder."""
     table = []
+    with_muon = group_runs(folder, uses_muon=True)
     for case, rows in group_runs(folder).items():
         from_scratch = [row for row in rows if row["task"] not in FINETUNING_TASKS]
         finetuning = [row for row in rows if row["task"] in FINETUNING_TASKS]
@@ -65,6 +67,7 @@ def build_table(folder: Path) -> list[MeasuredSteps]:
                 median=_find_extra_steps(rows),
                 from_scratch=_find_extra_steps(from_scratch) if from_scratch else None,
                 finetuning=_find_extra_steps(finetuning) if finetuning else None,
+                muon=_find_extra_steps(with_muon[case]) if case in with_muon else None,
             )
         )
     return table
@@ -84,7 +87,7 @@ def _find_case(row: Row) -> Case | None:
     if row["method"] in RIVALS or row["worth"] is None or task in SPLIT_TASKS:
         return None
     # Levels on two replicas are compared with each other, so all must have the same tasks.
-    if replicas == 2 and task not in SHUFFLED_TASKS:
+    if replicas == 2 and task not in (*SHUFFLED_TASKS, MUON):
         return None
     spec = parse_every(row["method"])
     level = Level.from_local_steps(spec)

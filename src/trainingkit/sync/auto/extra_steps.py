@@ -19,6 +19,7 @@ import math
 from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import accumulate
+from typing import Literal
 
 from trainingkit.sync.auto.forecast import DRAINED_SHARE, ExchangeLoad
 from trainingkit.sync.auto.levels import MAX_EVERY, MIN_ACCURATE_RANK, START_CODEC, Level
@@ -28,6 +29,8 @@ REPLY_WEIGHT = 2 / 3
 """The share of a level's sparsity that its replies determine. With it, sparser levels measure more extra steps."""
 MIN_EXTRA_STEPS = 0.01
 """A measurement counts as at least this, since a lower one is within the noise of three seeds."""
+MEASURED_MUON_STEPS = 2000
+"""The length of the runs with Muon in `measured_steps`."""
 LOW_RANK = 0.05
 """The typical cost of a rank below `MIN_ACCURATE_RANK` is this, times the ratio of the two ranks."""
 PER_HALVING, PER_SPARSE_HALVING = 0.2, 0.35
@@ -57,6 +60,9 @@ The cost is linear in the batch, as in McCandlish et al., "An Empirical Model of
 PERIODS = (2, 3, 4, 6, 8, 12, 16)
 """The numbers of steps per update that "auto" considers."""
 
+type Column = Literal["median", "from_scratch", "muon"]
+"""The field of `MeasuredSteps` that describes a kind of job."""
+
 
 @functools.cache
 def typical_extra_steps(level: Level, replicas: int = 2) -> float:
@@ -68,7 +74,7 @@ def typical_extra_steps(level: Level, replicas: int = 2) -> float:
     if level.low_rank:
         return LOW_RANK * MIN_ACCURATE_RANK / level.rank if level.rank < MIN_ACCURATE_RANK else 0.0
     if level.streams:
-        return _streaming_extra_steps(level, replicas, from_scratch=False)
+        return _streaming_extra_steps(level, replicas, "median")
     compression = max(1.0, level.ratio / Level(START_CODEC).ratio)
     is_sparse_gradient = level.density < 1.0 and not level.local_steps
     return (PER_SPARSE_HALVING if is_sparse_gradient else PER_HALVING) * _log2(level.every * compression)
@@ -103,10 +109,12 @@ class Pretraining:
     def extra_steps(self, level: Level, loads: Mapping[Level, ExchangeLoad]) -> float:
         """Return the additional steps as a fraction of plain DDP's. `loads` holds the synchronous levels' traffic."""
         if level.streams:
-            measured = _streaming_extra_steps(level, self.ranks, from_scratch=True)
+            measured = _streaming_extra_steps(level, self.ranks, "from_scratch")
             if not self.uses_muon:
                 return measured
-            # Streaming has not been measured with Muon, which is therefore charged no less than for whole sync rounds.
+            if (self.steps or 0) >= MEASURED_MUON_STEPS:  # A single task must not look cheaper than the median one.
+                return max(measured, _streaming_extra_steps(level, self.ranks, "muon"))
+            # Muon loses more to stale weights in a short run, so that is charged no less than for whole sync rounds.
             return max(measured, self.extra_steps(Level(START_CODEC, every=2, tau=1), loads))
         staleness = 0.0
         if level.is_stale:
@@ -142,9 +150,9 @@ class Pretraining:
 
 
 @functools.cache
-def _streaming_extra_steps(level: Level, replicas: int, *, from_scratch: bool) -> float:
+def _streaming_extra_steps(level: Level, replicas: int, column: Column) -> float:
     """Return the extra steps of a streamed level, by the rule in the module's docstring."""
-    curves = _list_curves(has_short_delay=level.tau <= 1, from_scratch=from_scratch)
+    curves = _list_curves(column, has_short_delay=level.tau <= 1)
     if replicas <= 2:
         return _scale_nearest_curve(curves, level, replicas)
 
@@ -164,11 +172,11 @@ def _scale_nearest_curve(curves: Mapping[int, Mapping[float, float]], level: Lev
     return _interpolate(curves[nearest], sparsity) * math.sqrt(replicas / nearest)
 
 
-def _list_curves(*, has_short_delay: bool, from_scratch: bool) -> dict[int, dict[float, float]]:
+def _list_curves(column: Column, *, has_short_delay: bool) -> dict[int, dict[float, float]]:
     """Return the measured extra steps of such jobs, by the number of replicas and the sparsity."""
     curves: dict[int, dict[float, float]] = {}
     for row in MEASURED_STEPS:
-        extra_steps = row.from_scratch if from_scratch else row.median
+        extra_steps = getattr(row, column)
         if (row.delay == 1) == has_short_delay and extra_steps is not None:
             curve = curves.setdefault(row.replicas, {})
             curve[_find_sparsity(row.bits, row.reply_bits)] = max(MIN_EXTRA_STEPS, extra_steps)

@@ -32,6 +32,7 @@ from trainingkit_lab.bench.suite.streaming.settings import (
     CHAT,
     DDP,
     FULL_CHAT,
+    MUON,
     PRETRAIN,
     RIVALS,
     SHORT_DDP,
@@ -175,6 +176,7 @@ def _check_goals(rows: list[Row]) -> list[Check]:
         goal = GOALS_BY_HOSTS.get(row["task"], {}).get(row["hosts"])
         if goal and row["hosts"] > 2:
             goals.append((f"{row['task']}_worth_on_{row['hosts']}_hosts", row["worth"], goal))
+    worths.pop(MUON, None)  # The goals below are for the ten default tasks.
     if FULL_CHAT in worths:
         goals.append(("full_chat_worth", worths.pop(FULL_CHAT), ">= 0.8"))
     if worths:

@@ -32,7 +32,7 @@ def train(name: str, seed: int, options: argparse.Namespace) -> tuple[Task, torc
         state.orthogonalization_epsilon = 1e-12
         model.register_comm_hook(state, powerSGD_hook)
     steps = round(options.length * task.steps)
-    peak_lr = options.lr_scale * task.optimizer.defaults["lr"]
+    peak_lrs = [options.lr_scale * group["lr"] for group in task.optimizer.param_groups]
     watched = task.optimizer.param_groups[-1]["params"][-1]
     norms = []
     for step in range(steps):
@@ -44,7 +44,7 @@ def train(name: str, seed: int, options: argparse.Namespace) -> tuple[Task, torc
         norms.append(watched.grad.norm())
         if task.max_norm is not None:
             torch.nn.utils.clip_grad_norm_(model.parameters(), task.max_norm)
-        for group in task.optimizer.param_groups:
+        for group, peak_lr in zip(task.optimizer.param_groups, peak_lrs, strict=True):
             group["lr"] = peak_lr * task.schedule((step + 0.5) / steps)
         task.optimizer.step()
         task.after_step()

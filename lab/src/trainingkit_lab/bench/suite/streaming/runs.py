@@ -22,6 +22,7 @@ from trainingkit_lab.bench.suite.streaming.settings import (
     CHAT_BATCH,
     DDP,
     FULL_CHAT,
+    MUON,
     POWERSGD,
     PRETRAIN,
     RIVALS,
@@ -90,7 +91,7 @@ def train(cases: Sequence[Case], method: str, settings: StreamingSettings) -> It
     if method == POWERSGD:
         options.append("--powersgd")
     # Without BatchNorm, one rank gets DDP's update by accumulation, and much sooner than many ranks on a few cores.
-    accumulated = [case for case in cases if case.task == PRETRAIN and method in (DDP, SHORT_DDP)]
+    accumulated = [case for case in cases if case.task in (PRETRAIN, MUON) and method in (DDP, SHORT_DDP)]
     if accumulated:
         yield from _launch(accumulated, codec, [*options, f"--shares={settings.hosts}"], hosts=1)
     if launched := [case for case in cases if case.task not in TRAINER_TASKS and case not in accumulated]:

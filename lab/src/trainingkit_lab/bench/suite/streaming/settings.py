@@ -23,11 +23,12 @@ TRAINER_TASKS = (CHAT, FULL_CHAT)
 CHAT_BATCH = 8
 SHUFFLED_TASKS = ("diffusion", "convnet", "contrastive", "wide", "lstm", "field", "towers", "lora", "gpt", "finetune")
 PRETRAIN = "pretrain"
+MUON = "muon"
 FINETUNING_TASKS = ("lora", "finetune", *TRAINER_TASKS)
 """The tasks that start from pretrained weights."""
 SPLIT_TASKS = ("classes", "languages")
 """Each rank of these tasks has another kind of data, so streaming should end."""
-LAUNCHED_TASKS = (*SHUFFLED_TASKS, PRETRAIN, *SPLIT_TASKS)
+LAUNCHED_TASKS = (*SHUFFLED_TASKS, PRETRAIN, MUON, *SPLIT_TASKS)
 
 
 class Outcome(NamedTuple):
@@ -42,7 +43,7 @@ class StreamingSettings(Settings):
 
     tasks: tuple[Annotated[str, one_of((*LAUNCHED_TASKS, *TRAINER_TASKS))], ...] = SHUFFLED_TASKS
     """The tasks. The chat tasks use a Trainer script, and need --data: `chat` trains LoRA, `chat-full` all weights.
-    `pretrain` is `gpt` with 2,000 steps."""
+    `pretrain` is `gpt` with 2,000 steps, and `muon` is the same with Muon."""
     method: list[str] | None = None
     """A codec to compare with DDP, or `powersgd` for PyTorch's hook with rank 8. May be repeated. Default: the level
     of "auto" for 0.25 bits per value and step, which more than two hosts spend on their replies."""

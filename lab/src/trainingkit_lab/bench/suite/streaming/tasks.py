@@ -22,6 +22,8 @@ import torch.distributed as dist
 from torch import Tensor, nn
 from torch.nn.functional import avg_pool2d, cross_entropy, mse_loss, normalize, scaled_dot_product_attention
 
+from trainingkit.optim.optimizers import MuonSection
+
 FASHION_MNIST = Path("/usr/share/datasets/fashion-mnist")
 WORDNET_NOUNS = Path("/usr/share/wordnet/data.noun")
 GERMAN_QUOTATIONS = Path("/usr/share/games/fortunes/de/zitate")
@@ -277,6 +279,12 @@ def pretrain() -> Task:
     return replace(gpt(), steps=2000)
 
 
+def muon() -> Task:
+    """Train as `pretrain` does, but with the recipes' Muon."""
+    task = pretrain()
+    return replace(task, optimizer=MuonSection().build(task.model))
+
+
 def _character_task(loss: Callable[[nn.Module], Tensor], held_out: Tensor) -> Task:
     model = _Gpt(vocabulary=96, positions=16, width=48)
     groups = [
@@ -332,10 +340,10 @@ def languages() -> Task:
 
 
 _SHUFFLED = (diffusion, convnet, contrastive, wide, lstm, field, towers, lora, gpt, finetune)
-TASKS = {build.__name__: build for build in (*_SHUFFLED, pretrain, classes, languages)}
+TASKS = {build.__name__: build for build in (*_SHUFFLED, pretrain, muon, classes, languages)}
 TASKS_BY_DATASET = {
     FASHION_MNIST: ("diffusion", "convnet", "contrastive", "classes"),
-    WORDNET_NOUNS: ("lstm", "lora", "gpt", "pretrain", "finetune", "languages"),
+    WORDNET_NOUNS: ("lstm", "lora", "gpt", "pretrain", "muon", "finetune", "languages"),
     GERMAN_QUOTATIONS: ("languages",),
 }
 
