@@ -153,6 +153,14 @@ def test_pace_rows_are_compared_with_the_measured_single_host() -> None:
     )
 
 
+def test_a_slowed_down_whole_job_is_compared_with_an_equally_slow_single_host() -> None:
+    row = Row("qlora8b-recipe-relay8+whole")
+    assert (row.steps, Row(row.baseline).steps, row.job.step_s / Row(row.baseline).job.step_s) == (400, 400, 4)
+    timed = {"job_s": 560, "printed": 5.0, "advised": 5.0, "stayed_out": False, "own_work_s": 0.06}
+    stages = {row.baseline: {"job_s": 700}, row.name: timed}
+    assert failed_checks({"pace": ({"part": "pace"}, stages)}) == pytest.approx({f"gain@{row.name}": 5.0})
+
+
 def test_a_first_run_is_checked_for_its_pause_and_against_its_warm_twin() -> None:
     passes = [(0, 1), (1.5, 1), (8.5, 1), (20, 1)]
     pause_s = find_longest_pause(passes, evaluations=[(10, 5)])

@@ -86,8 +86,8 @@ class ScaleSettings(Settings):
     """The rows of the part pace, as JOB-ENTRY-SETUP. Jobs: qlora8b, rank16, rank32, lora1b, full500m, bert, sdxl,
     resnet50, nanogpt, and fullsize, which is qlora8b without scaling. Entries: recipe, trainer, launch. Setups, which +
     combines: equal, unequal, four, 2and1, 2and2, sharded, relay, far, overseas, lossy, late, varied, logs, and warm,
-    whose hosts find compiled kernels. The setup alone measures a stored single host again. Default: the manual's
-    table."""
+    whose hosts find compiled kernels. homes4+whole and relay8+whole are jobs of 400 steps on that many homes. The setup
+    alone measures a stored single host again. Default: the manual's table."""
     job_steps: int | None = Field(default=None, ge=5, le=ENDLESS)
     """The length of each of those jobs. Default: the job's own, usually 200."""
     parallel: int = Field(default=3, ge=1, le=16)

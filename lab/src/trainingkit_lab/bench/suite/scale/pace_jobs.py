@@ -21,6 +21,7 @@ from trainingkit_lab.netlab import LabSpec
 
 RECIPE_ENTRY, TRAINER, LAUNCH = ENTRIES = ("recipe", "trainer", "launch")
 WARM = "warm"
+WHOLE = "whole"
 BATCH = 16
 EVALUATE_EVERY = 50
 """The steps between evaluations and between checkpoints, as in the recipe `finetune`."""
@@ -92,6 +93,7 @@ class Setup:
         log_every: The steps between a script's log entries. For each, a DDP script reduces its loss.
         is_cold: Whether each host starts without compiled kernels, as after an installation.
         is_steady: Whether only steady steps are timed. The run then has no evaluations and snapshots.
+        steps: The length of the job, if it differs from the job's own.
         dilation: The factor by which steps and transfers are slowed down, so that the CPU keeps up.
     """
 
@@ -107,6 +109,7 @@ class Setup:
     log_every: int = 10
     is_cold: bool = True
     is_steady: bool = False
+    steps: int | None = None
     dilation: int = 1
 
 
@@ -125,11 +128,12 @@ SETUPS: dict[str, tuple[str, dict[str, Any]]] = {
     "varied": ("unequal lengths", {"spread": 0.6}),
     "logs": ("a log in every step", {"log_every": 1}),
     WARM: ("compiled kernels", {"is_cold": False}),
+    WHOLE: ("400 steps", {"is_steady": False, "steps": 400}),
     "alone": ("one host", {"slowdowns": (1,), "route": HUB}),
 }
 """The title of each variation, and the fields of `Setup` that it changes. A row may combine several with "+"."""
 STEADY_SETUP = re.compile(r"(homes|relay)(\d+)")
-"""Matches the setups of `many_hosts`, which end with the number of hosts."""
+"""Matches the setups of `many_hosts`, which end with the number of hosts. With "+whole", they are whole jobs."""
 DILATED_HOSTS = 4
 """Larger runs through a relay are slowed down, by the square of their size in units of this many hosts."""
 MAX_LINK_DILATION = 4
@@ -154,8 +158,17 @@ GOALS = {
     "lora1b-launch-overseas+logs": None,
 }
 """The default rows, with the speedup that each should reach."""
-GAIN_GOALS = {"full500m-trainer-equal": 1.25, "nanogpt-launch-equal": 1.7}
-"""The speedups to the same loss that the two largest jobs should reach."""
+GAIN_GOALS = {
+    "qlora8b-recipe-equal": 1.75,
+    "qlora8b-recipe-unequal": 1.2,
+    "rank16-recipe-varied+late": 1.6,
+    "split14b-recipe-equal": 1.6,
+    "full500m-trainer-equal": 1.45,
+    "nanogpt-launch-equal": 1.7,
+    "qlora8b-recipe-homes4+whole": 3.2,
+    "qlora8b-recipe-relay8+whole": 6.0,
+}
+"""The speedups to the same loss that these rows should reach."""
 
 
 def _read_variation(name: str) -> tuple[str, tuple[str, dict[str, Any]]]:
@@ -204,7 +217,7 @@ class Row:
         count, rows, columns = usual.shape
         shape = count, rows * math.ceil(self.setup.dilation / MAX_LINK_DILATION), columns
         self.job = dataclasses.replace(usual, step_s=usual.step_s * self.setup.dilation, shape=shape)
-        self.steps = steps or self.job.steps
+        self.steps = steps or self.setup.steps or self.job.steps
         self.hosts = len(self.setup.slowdowns)
         if self.entry == LAUNCH and self.setup.is_late:
             raise ConfigError(
@@ -219,6 +232,11 @@ class Row:
             )
 
     @property
+    def is_on_many_homes(self) -> bool:
+        """Whether this is one of the runs that vary the number of hosts."""
+        return STEADY_SETUP.search(self.name) is not None
+
+    @property
     def unsharded(self) -> str:
         """The name of the run on the same hosts in which every GPU holds the whole model."""
         return self.name.replace("sharded", "2and2")
@@ -231,6 +249,8 @@ class Row:
             variations.insert(0, "four")
         if self.workers(0) > 1:
             variations.insert(0, "sharded" if self.setup.is_sharded else "2and2")
+        if self.setup.steps:
+            variations.append(WHOLE)
         return f"{self.job.same_alone or self._job_name}-{self.entry}-{'+'.join(variations)}"
 
     @property

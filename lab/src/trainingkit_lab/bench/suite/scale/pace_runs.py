@@ -120,7 +120,7 @@ class PaceRun(ObservedRun):
         limit_s = self._machines.limit_s + MAX_SLOWDOWN * row.steps * row.job.step_s * row.setup.batch / BATCH
         try:
             with starting:
-                advised = ask_for_advice(row) if row.hosts > 1 else None
+                advised = ask_for_advice(Row(row.name, row.steps, is_dilated=False)) if row.hosts > 1 else None
                 began_s = self._start_hosts()
                 ticks = read_cpu_ticks()
                 self.until(self._has_compiled, "compiled kernels", deadline_s=limit_s)
@@ -270,7 +270,7 @@ def ask_for_advice(row: Row) -> float | None:
 def _choose_bucket_mb(row: Row) -> float:
     """Return the size of the stand-in's buckets, which usually shrink with it."""
     bucket_mb = bucket_size_mb(row.job.parameters)
-    if row.setup.is_steady and row.setup.route == RELAY:
+    if row.setup.route == RELAY and row.hosts > 2:
         # Every host owns a shard of each bucket, which is padded to whole chunks. In shrunken buckets, that padding
         # would add a third to the bytes of eight hosts, against 2% at full size.
         return bucket_mb

@@ -46,6 +46,7 @@ NOTES = [
 ]
 PACE_NOTES = [
     "speedup is the time of the whole job on the first host alone, divided by job_s.",
+    "For a row that is slowed down, the first host's time is multiplied by the same factor.",
     "gain also counts the level's typical extra steps to the same loss, as printed and advised do.",
     "of_whole is a sharded row's gain, divided by that of the row 2and2, whose GPUs each hold the whole model.",
     "start_s precedes the first pass, and end_s follows the last. pauses_s sums the gaps of 2 s or more between "
@@ -154,7 +155,7 @@ def _pace_rows(stages: Stages) -> list[dict[str, Any]]:
     for row in map(Row, dict.fromkeys([*GOALS, *jobs])):
         if row.hosts > 1 and row.name in jobs and row.baseline in jobs:
             stage = jobs[row.name]
-            alone_s = jobs[row.baseline]["job_s"]
+            alone_s = jobs[row.baseline]["job_s"] * row.setup.dilation
             speedup = alone_s / stage["job_s"]
             extra_steps = find_extra_steps(stage.get("level", PLAIN), row.hosts)
             gain = speedup / (1.0 + extra_steps)
@@ -178,7 +179,7 @@ def _pace_checks(row: dict[str, Any]) -> list[Check]:
     # `launch` can neither balance the hosts nor leave one out.
     if goal := GOALS.get(name, None if Row(name).entry == LAUNCH else NO_SLOWDOWN):
         checks.append(_check(f"speedup@{name}", row["speedup"], f">= {goal}"))
-    if row.get("is_cold") and name in GAIN_GOALS:
+    if "own_work_s" in row and name in GAIN_GOALS:  # A row without that charge is too favorable.
         checks.append(_check(f"gain@{name}", row["gain"], f">= {GAIN_GOALS[name]}"))
     if row.get("is_cold") and Row(name).setup.is_late:
         checks.append(_check(f"join_pause@{name}", row["longest_pause_s"], "<= 4", "s"))
@@ -189,8 +190,8 @@ def _pace_checks(row: dict[str, Any]) -> list[Check]:
     if "of_whole" in row:
         checks.append(_check(f"of_whole@{name}", row["of_whole"], ">= 0.9"))
     if not row["stayed_out"] and not Row(name).setup.is_sharded:  # Model-parallel runs print no speed.
-        checks.append(_check(f"printed_error@{name}", abs((row["printed"] or 0) / row["gain"] - 1), "<= 0.15"))
-    checks.append(_check(f"advised_error@{name}", abs((row["advised"] or 1) / row["gain"] - 1), "<= 0.15"))
+        checks.append(_check(f"printed_error@{name}", abs((row["printed"] or 0) / row["gain"] - 1), "<= 0.1"))
+    checks.append(_check(f"advised_error@{name}", abs((row["advised"] or 1) / row["gain"] - 1), "<= 0.1"))
     return checks
 
 
