@@ -46,6 +46,7 @@ from trainingkit.recovery.heartbeat import keep_alive
 from trainingkit.recovery.manifest import FROZEN, HOLDERS, INDEX, MODEL, STATE, FileRecord, Index, Manifest
 from trainingkit.recovery.staging import EarlierFiles, FrozenTensors, LiveFiles, link_or_copy
 from trainingkit.recovery.store import TensorStream
+from trainingkit.recovery.text_changes import PackedTexts, TextHistory
 
 SHARED = "shared.json"
 
@@ -57,6 +58,7 @@ class SnapshotTarget:
     Args:
         distrusted: Snapshot folders that were found damaged. They do not count toward `keep`.
         plans: The latest file plan, under the digest of this rank's shards.
+        history: The JSON documents of the latest save, if the ranks have separate disks.
         warn: Receives retention's warnings, in the writer thread.
     """
 
@@ -66,6 +68,7 @@ class SnapshotTarget:
     group: ProcessGroup | None
     distrusted: set[Path] = field(default_factory=set)
     plans: dict[str, _CachedPlan] = field(default_factory=dict)
+    history: TextHistory = field(default_factory=TextHistory)
     warn: Callable[[str], None] = LOG.warning
 
     @property
@@ -134,7 +137,7 @@ class RankSummary(NamedTuple):
         digest, shard_count: Describe its shards of the tensors that belong to no single rank.
         is_planned: Whether its previous plan was made for those shards.
         own_sizes: The size of each of its per-rank files.
-        texts: Its JSON documents by name, if the ranks have separate disks.
+        texts: The changes of its JSON documents, if the ranks have separate disks.
     """
 
     step: int
@@ -144,7 +147,7 @@ class RankSummary(NamedTuple):
     is_planned: bool
     own_sizes: tuple[int, ...]
     text_bytes: int
-    texts: tuple[tuple[str, str], ...]
+    texts: PackedTexts
 
 
 @dataclass(frozen=True)
@@ -287,6 +290,8 @@ def assign_files(target: SnapshotTarget, content: SnapshotContent, folder: Path)
     own = [shard for shard in shards if owner_of(shard.name) is not None]
     own_files = file_plan.plan_own_files(own, target.rank, target.world_size)
     summaries = on_all_ranks(target.group, lambda: _summarize(target, content, common, own_files), doing=doing)
+    # This comes before anything that may fail, so that all ranks remember the same documents.
+    received = [] if disks.shared else [target.history.unpack(each.texts) for each in summaries]
     _check_steps([each.step for each in summaries])
     digest = summaries[target.rank].digest
     if not all(each.is_planned for each in summaries):
@@ -302,7 +307,7 @@ def assign_files(target: SnapshotTarget, content: SnapshotContent, folder: Path)
     needed += sum(sum(summaries[rank].own_sizes) for rank in disks.local_ranks)
     needed += sum(each.text_bytes for each in summaries)
     files = [file for file in plan.common.held if plan.writers[file.name] == target.rank]
-    texts = {**content.texts, **_leader_texts(target, plan, index, summaries)}
+    texts = {**content.texts, **_leader_texts(target, plan, index, received)}
     return Assignment(summaries[0].time_s, index, files + own_files, texts, needed, earlier, stored)
 
 
@@ -320,7 +325,7 @@ def _summarize(
         is_planned=digest in target.plans,
         own_sizes=tuple(file.bytes for file in own),
         text_bytes=sum(map(len, content.texts.values())),
-        texts=() if target.disks.shared else tuple(content.texts.items()),
+        texts=() if target.disks.shared else target.history.pack(content.texts),
     )
 
 
@@ -345,17 +350,17 @@ def _make_plan(
 
 
 def _leader_texts(
-    target: SnapshotTarget, plan: _CachedPlan, index: Index, summaries: Sequence[RankSummary]
+    target: SnapshotTarget, plan: _CachedPlan, index: Index, received: Sequence[Mapping[str, str]]
 ) -> dict[str, str]:
-    """Return the documents that a leader writes besides its own."""
+    """Return the documents that a leader writes besides its own, given those that each rank has sent."""
     disks = target.disks
     if not disks.is_leader:
         return {}
     if disks.shared:
-        is_sharded = any(len(holders) < len(summaries) for holders in plan.common.holders.values())
+        is_sharded = any(len(holders) < target.world_size for holders in plan.common.holders.values())
         return {HOLDERS: index.render()} if is_sharded else {}
-    remote = [each for each, leader in zip(summaries, disks.leader_of, strict=True) if leader != disks.leader]
-    return {INDEX: index.render()} | {name: text for each in remote for name, text in each.texts}
+    remote = [texts for texts, leader in zip(received, disks.leader_of, strict=True) if leader != disks.leader]
+    return {INDEX: index.render()} | {name: text for texts in remote for name, text in texts.items()}
 
 
 def _own_file_holders(summaries: Sequence[RankSummary]) -> dict[str, list[int]]:
