@@ -24,7 +24,6 @@ from trainingkit.sync.auto.decision import (
     decide,
     find_remedy,
     forecast_hosts,
-    job_overhead_s,
     without_watched_levels,
 )
 from trainingkit.sync.auto.extra_steps import Pretraining, typical_extra_steps
@@ -220,7 +219,7 @@ def advise(
     if level.local_steps or level.hidden:
         text.append(_describe_synchronous(forecast_hosts(synchronous_job, hosts, links), rows))
     if steps is not None and gain_of(decision) > 1.0:
-        overhead = format_seconds(job_overhead_s(values, level, links, steps * decision.step_s))
+        overhead = format_seconds(length.overhead_s(decision, links))
         text.append(f"The first line also counts about {overhead} for the join, the snapshots and the end.")
     if warning := _describe_blocking_script(job, hosts, links, gain_of):
         text.append(warning)

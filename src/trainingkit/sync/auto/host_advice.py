@@ -17,6 +17,9 @@ MAX_COMPARED_HOSTS = 64
 """The best number of hosts is sought only for jobs of the size of an invited run."""
 RELAY_BYTES_PER_S = 0.95e9 / 8
 
+COMPILE_S = 17.0
+"""How long a new host compiles kernels before it can join, as in `bench scale --parts pace`."""
+
 NetworkKind = Literal["direct", "nat", "relay"]
 """Whether all hosts reach each other, or only the first host, or only a relay on a link of 1 Gbit/s."""
 
@@ -44,10 +47,17 @@ class JobLength:
         """Return the gain of a decision about some of the hosts of `links`."""
         if self.steps is None or len(decision.hosts) == 1:
             return decision.gain
+        return decision.job_gain(self.steps, self.overhead_s(decision, links))
+
+    def overhead_s(self, decision: Decision, links: Links) -> float:
+        """Return the seconds that a first run of known length needs outside its steps."""
+        assert self.steps is not None
         if isinstance(links, Topology):
             links = links.keeping(decision.hosts)
-        overhead_s = job_overhead_s(self.values, decision.choice.level, links, self.steps * decision.step_s)
-        return decision.job_gain(self.steps, overhead_s)
+        job_s = self.steps * decision.step_s
+        # The first host trains alone while the others compile, so only their part of that time is lost.
+        compiling_s = COMPILE_S * max(0.0, 1.0 - 1.0 / decision.gain)
+        return compiling_s + job_overhead_s(self.values, decision.choice.level, links, job_s)
 
 
 def advise_on_hosts(job: Job, hosts: Sequence[float], link: Link, network: NetworkKind, length: JobLength) -> list[str]:
