@@ -135,6 +135,15 @@ def test_moderately_slower_joiner_is_relieved_once_a_second_step_confirms_it(slo
     assert max(seconds[2:]) < 1.05 * ideal_s
 
 
+def test_joiner_that_warms_up_for_two_steps_gets_its_share_back() -> None:
+    hosts = Hosts(2, lambda rank, step: 2.5 if rank == 1 and step <= 2 else 1.0, 100, 0.0)
+    for dealer in hosts.dealers:
+        dealer.take_over(Dealer("auto", rank=0, ranks=1))
+    seconds = np.diff(hosts.run(20).ends_s)
+    assert max(seconds[1:]) < 100, "one host alone would be faster"
+    assert max(seconds[8:]) < 1.05 * 100 / 2
+
+
 def test_batch_splits_under_overlapped_exchange_are_reproduced_after_resume() -> None:
     hosts = Hosts(3, lambda rank, step: 4.0 if rank == 2 else 1.0, 5).run(21, exchange_s=0.1)
     resumed, loader = Dealer("auto", rank=0, ranks=3, may_idle=range(3)), Hosts(3, lambda *_: 1.0, 5).loaders[0]

@@ -58,7 +58,7 @@ FIRST_REFRESH, MAX_REFRESH = 4, 64
 EARLY_GAIN, EARLY_GAIN_S = 0.5, 5.0
 """After a membership change, one step's timings cause a rebalance if it saves both this fraction and these seconds."""
 REPEATED_EARLY_GAIN = 0.25
-"""This fraction suffices if two steps in a row show it, and each would repay the cost of the change."""
+"""The gain that suffices for such a rebalance, if two steps in a row show it for the same slow rank."""
 OTHER_LOADER = "batch.global has no effect, and batches are not balanced, because this loop has a loader of its own."
 UNSUPPORTED_LOADER = (
     "Batches are split equally because this loader does not support load balancing. Use a DataLoader with a "
@@ -129,7 +129,7 @@ class Dealer(Balancer):
         self._batches: deque[tuple[Work, ...]] = deque(maxlen=2)
         self._age, self._refresh_at = 0, FIRST_REFRESH
         self._has_new_members = False
-        self._had_early_gain = False
+        self._early_slow_rank: int | None = None
         self._has_late_ranks = False
 
     @property
@@ -465,10 +465,12 @@ class Dealer(Balancer):
             return None
         speeds = tuple(Speed(each.samples_s / each.dealt.samples) for each in timings)
         gain = self._gain(self.speeds, speeds)
-        gain_s = gain * max(each.samples_s for each in timings)
+        seconds = [each.samples_s for each in timings]
+        gain_s = gain * max(seconds)
         has_gain = gain >= REPEATED_EARLY_GAIN and gain_s >= CHANGE_COST_S
-        is_repeated = has_gain and self._had_early_gain
-        self._had_early_gain = has_gain
+        slow_rank = seconds.index(max(seconds)) if has_gain else None
+        is_repeated = has_gain and slow_rank == self._early_slow_rank
+        self._early_slow_rank = slow_rank
         is_large = gain >= EARLY_GAIN and gain_s >= EARLY_GAIN_S
         if not (is_large or is_repeated):
             return None
