@@ -76,7 +76,8 @@ class ModuleCache:
         tables = [table(each) for each in self.modules for table in (child_table, parameter_table, buffer_table)]
         live = all(isinstance(table, dict) for table in tables)  # TorchScript returns copies, not live views.
         self._views = [table.values() for table in tables if table] if live else []
-        self._empty_tables = [table for table in tables if not table]  # Most are, and these are faster to check.
+        # Most tables are empty, and testing them is faster than iterating over them.
+        self._empty_tables = [table for table in tables if not table]
         self._members = [*chain.from_iterable(self._views)]
         return True
 

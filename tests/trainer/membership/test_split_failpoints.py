@@ -154,7 +154,7 @@ def test_replicas_survive_a_mishap(hosts, name, scenario, victim, mishap, layout
     if scenario is at_the_end and mishap != "dead link":
         run.finish(*(host for host in hosts.commands if host != victim))
         ended = hosts.commands[victim].wait(60 + 30 * misses_the_end)
-        if misses_the_end and ended.code:
+        if misses_the_end and ended.code:  # On a busy machine, it may wake up in time to finish with them.
             assert "no majority" in ended.stdout and "membership.wait_s has passed" in ended.stderr, hosts.output()
     else:
         run.finish(*hosts.commands)

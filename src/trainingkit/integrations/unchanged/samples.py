@@ -92,7 +92,8 @@ class Samples:
             elif isinstance(values, Tensor) and rows == list(range(len(values))):
                 inputs[name] = values.clone()
             elif isinstance(values, Tensor):  # Indexing with a list would wait for a GPU.
-                inputs[name] = values[to_device(torch.tensor(rows, dtype=torch.int64, device="cpu"), values.device)]
+                index = torch.tensor(rows, dtype=torch.int64, device="cpu")
+                inputs[name] = values[to_device(index, values.device)]
             else:
                 inputs[name] = values[rows]
             if name in self._on_host and is_gpu(inputs[name].device):

@@ -88,7 +88,7 @@ def preserved_random_state() -> Generator[None]:
 
 
 def seed_all(seed: int) -> None:
-    """Seed all global generators."""
+    """Seed the global generators of Python, NumPy, the CPU and all CUDA devices."""
     random.seed(seed)
     np.random.seed(seed % 2**32)
     seed_all_devices(seed)

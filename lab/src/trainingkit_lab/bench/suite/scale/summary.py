@@ -46,7 +46,8 @@ NOTES = [
 ]
 PACE_NOTES = [
     "speedup is the time of the whole job on the first host alone, divided by job_s.",
-    "For a row that is slowed down, the first host's time is multiplied by the same factor.",
+    "For a row that is slowed down, the first host's time is multiplied by the same factor. "
+    "CPU work is not slowed down, so it counts for less than on real hosts.",
     "gain also counts the level's typical extra steps to the same loss, as printed and advised do.",
     "of_whole is a sharded row's gain, divided by that of the row 2and2, whose GPUs each hold the whole model.",
     "start_s precedes the first pass, and end_s follows the last. pauses_s sums the gaps of 2 s or more between "
