@@ -24,6 +24,7 @@ GENERATORS: dict[str, Callable[..., str]] = {
     "script-speedups": results.script_speedups,
     "scaling-calculated": scaling.calculated,
     "scaling-homes": homes.measured,
+    "scaling-largest": homes.largest,
     "scaling-pace": scaling.pace,
     "scaling-rehearsal": scaling.rehearsal,
     "streaming-charged": streaming.charged_steps,

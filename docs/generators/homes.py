@@ -1,4 +1,4 @@
-"""The table and the chart of `bench scale --parts homes`: the speedup against the number of hosts."""
+"""The table and the chart of whole jobs on many homes: the speedup against the number of hosts."""
 
 from __future__ import annotations
 
@@ -9,6 +9,7 @@ from generators.results import load_scale
 from generators.tables import table
 from trainingkit_lab.bench.launcher import HUB, RELAY
 from trainingkit_lab.bench.render import svg_document, svg_text
+from trainingkit_lab.bench.suite.scale.pace_jobs import Row
 
 ROUTES = {HUB: "Homes only", RELAY: "Homes and a relay"}
 COLORS = {HUB: "#d55e00", RELAY: "#0072b2"}
@@ -16,22 +17,31 @@ WIDTH, HEIGHT = 640, 400
 LEFT, RIGHT = 56, 610
 TOP, BOTTOM = 44, 350
 """The edges of the plot area."""
-TICKS = (1, 2, 4, 8, 12, 16)
+TICKS = (1, 2, 4, 6, 8)
 
 
 def measured() -> str:
-    """Return one row for each stored run."""
+    """Return one row for each whole job."""
     lines = []
     for row in _read_rows():
-        figures = f"{row['pace']:.1f}", f"{row['gain']:.1f}", f"{row['advised']:.1f}"
-        lines.append((ROUTES[row["route"]], str(row["hosts"]), str(row["members"]), *figures, f"`{row['level']}`"))
-    return table(("Network", "Hosts", "Training", "Pace", "To the same loss", "Advised", "Level"), lines)
+        figures = f"{row['speedup']:.1f}", f"{row['gain']:.1f}", f"{row['printed']:.1f}", f"{row['advised']:.1f}"
+        lines.append((ROUTES[row["route"]], str(row["hosts"]), *figures, f"`{row['level']}`"))
+    return table(("Network", "Hosts", "Speedup", "To the same loss", "Printed", "Advised", "Level"), lines)
+
+
+def largest() -> str:
+    """Return a sentence on the largest run, which was timed only over steady steps."""
+    row = max(load_scale("homes").rows, key=lambda row: row["hosts"])
+    return (
+        f"With a relay, the steady steps of {row['hosts']} homes are {row['pace']:.1f} times as fast as one host's. "
+        f"That is {row['gain']:.1f} times to the same loss."
+    )
 
 
 def chart() -> str:
     """Return an SVG image with one line for each route, below the ideal speedup."""
     elements = [
-        svg_text(LEFT, 24, "Speedup to the same loss: 8B QLoRA at 20 Mbit/s and 60 ms", size=15, weight="bold"),
+        svg_text(LEFT, 24, "Speedup of a whole 8B QLoRA to the same loss, at 20 Mbit/s", size=15, weight="bold"),
         svg_text((LEFT + RIGHT) / 2, BOTTOM + 38, "Hosts", anchor="middle"),
     ]
     for tick in TICKS:
@@ -39,7 +49,7 @@ def chart() -> str:
         elements.append(svg_text(LEFT - 10, _y(tick) + 4, str(tick), anchor="end"))
         elements.append(svg_text(_x(tick), BOTTOM + 20, str(tick), anchor="middle"))
     elements.append(_draw_line([(1, 1), (TICKS[-1], TICKS[-1])], 'stroke="#777777" stroke-dasharray="5 4"'))
-    elements.append(svg_text(_x(13) - 12, _y(13), "Ideal", anchor="end"))
+    elements.append(svg_text(_x(7) - 12, _y(7), "Ideal", anchor="end"))
     rows = _read_rows()
     for route in ROUTES:
         elements += _draw_route(route, [row for row in rows if row["route"] == route])
@@ -47,7 +57,12 @@ def chart() -> str:
 
 
 def _read_rows() -> list[dict[str, Any]]:
-    return list(load_scale("homes").rows)
+    rows = []
+    for stored in load_scale("pace").rows:
+        row = Row(stored["run"])
+        if row.is_on_many_homes:
+            rows.append({**stored, "route": row.setup.route, "hosts": row.hosts})
+    return sorted(rows, key=lambda row: row["hosts"])
 
 
 def _draw_route(route: str, rows: Sequence[Mapping[str, Any]]) -> list[str]:

@@ -95,6 +95,8 @@ def pace() -> str:
         if "own_work_s" not in stored:
             continue  # It counts neither compiling nor TrainingKit's own work, so it is too favorable.
         row = Row(stored["run"])
+        if row.is_on_many_homes:
+            continue  # It has a table of its own.
         printed = "-" if stored["stayed_out"] or stored["printed"] is None else f"{stored['printed']:.2f}"
         advised = f"{stored['advised']:.1f}" if stored["advised"] else "-"
         figures = f"{stored['job_s']:.0f} s", f"{stored['speedup']:.2f}", f"{stored['gain']:.2f}", printed, advised
