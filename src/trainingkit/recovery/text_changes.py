@@ -29,7 +29,7 @@ class TextHistory:
     def pack(self, texts: Mapping[str, str]) -> PackedTexts:
         """Encode documents against their latest versions, without remembering them."""
         # With the checksum, a receiver that has another version fails instead of storing a wrong text.
-        options = {zstd.CompressionParameter.checksum_flag: True}
+        options: dict[int, int] = {zstd.CompressionParameter.checksum_flag: 1}
         packed = []
         for name, text in texts.items():
             frame = zstd.compress(text.encode(), options=options, zstd_dict=self._prefix(name))

@@ -149,6 +149,7 @@ def test_pace_rows_are_compared_with_the_measured_single_host() -> None:
             "printed_error@rank16-recipe-varied+late": 0.5,
             "advised_error@qlora8b-recipe-2and1": 0.2,
             "speedup@bert-trainer-late": 0.9,
+            "advised_error@bert-trainer-late": 1 / 9,
         }
     )
 
