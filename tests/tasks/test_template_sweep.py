@@ -15,9 +15,11 @@ from trainingkit.tasks.chat_samples import ChatEncoder
 from trainingkit.tasks.sample_cache import EncodedRow
 
 DIFFERENCES = {
-    "the generation prompt opens a reasoning block, which we close": "deepseek_r1_distill|deepseekv3|olmo3_think.*",
+    "the generation prompt opens a reasoning block, which we close": (
+        "deepseek_r1_distill|deepseekv3|olmo3_think.*|lfm2_2_5_v3"
+    ),
     "the prompt for an answer without reasoning already has the empty block": "glm4_7|glm5|nemotron.*",
-    "the default mode does not fit an answer with reasoning": "laguna|laguna_v[23]|qwen3_5_nothink",
+    "the default mode does not fit an answer with reasoning": "laguna|laguna_v[23]|qwen3_5_nothink|minicpmv4_7",
     "earlier answers get their own samples, as they are generated": "deepseekv4_1.*|gptoss|olmo3_instruct.*",
     "nothing after the stop token is taught": "phi3.*|phi4_mini.*",
     "the model must generate the header after a tool result": "diffusion_gemma",
