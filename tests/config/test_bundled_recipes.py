@@ -44,8 +44,7 @@ def test_attach_settings_can_extend_a_bundled_recipe(tmp_path):
     config = tmp_path / "kit.toml"
     config.write_text('extends = "wan-10mbit"\n[run]\nsteps = 16\n')
     found, recipe = load_kit_config(config), load_recipe("wan-10mbit")
-    snapshot = recipe.snapshot.model_copy(update={"max_interval": "off"})  # A script saves only when it asks to.
-    assert (found.sync, found.snapshot.model_dump(), found.run.steps) == (recipe.sync, snapshot.model_dump(), 16)
+    assert (found.sync, found.snapshot, found.run.steps) == (recipe.sync, recipe.snapshot, 16)
     assert found.step.clip_norm == 0.0, "what nobody asks for stays as the script has it"
     assert load_kit_config({"extends": "wan-10mbit", "run": {"steps": 16}}) == found
     config.write_text('extends = "wan-10mbit"\n[optimizer]\nlr = 0.1\n')

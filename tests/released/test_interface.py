@@ -14,6 +14,8 @@ from trainingkit.upgrade.recipes import RETIRED_KEYS
 
 RELEASED = json.loads(Path(__file__).with_name("interface.json").read_text(encoding="utf-8"))
 INTENDED: dict[str, str] = {
+    "attach / balance": "faster machines take more samples, as in a recipe",
+    "attach / snapshot / max_interval": "a loop with slow steps loses at most ten minutes",
     "python / Task.example": "a custom task need not write test data",
     "commands / trainingkit advise / --workers": "advise times no workers, so it also forecasts recipes for GPUs",
     "commands / trainingkit advise / --lab": "advise times no workers, so it also forecasts recipes for GPUs",

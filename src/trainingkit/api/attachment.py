@@ -7,10 +7,12 @@ from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
+import torch
+
 from trainingkit.cluster.default_device import cpu_default_device
-from trainingkit.config.recipe import KitConfig, load_kit_config
+from trainingkit.config.recipe import ATTACH_DEFAULTS, KitConfig, load_kit_config
 from trainingkit.config.script_settings import BEFORE_ATTACH, SETTINGS_VARIABLE, with_launcher_settings
-from trainingkit.core import outcome
+from trainingkit.core import outcome, toml
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.optim.check_optimizer import check_optimizer, check_steps_without_closure, describe_missing_parameters
 from trainingkit.recovery.bucket import refresh
@@ -26,6 +28,9 @@ if TYPE_CHECKING:
 
     from trainingkit.trainer.state.lr_schedule import LrSchedule
 
+AUTOCAST_LIBRARIES = ("transformers", "timm", "torchvision")
+"""Their models are written for autocast. Other models, such as a neural field, may need all bits of fp32."""
+
 
 @cpu_default_device()
 def attach(
@@ -36,7 +41,7 @@ def attach(
     scheduler: LrSchedule | None = None,
     callbacks: Iterable[Callback] = (),
 ) -> Kit:
-    """Add gradient synchronization, snapshots (checkpoints), signal handling and reports to your own training loop.
+    """Add compression, load balancing, snapshots (checkpoints), signal handling and reports to your own training loop.
 
     Run the script directly, or on several ranks with torchrun or srun. Each rank then needs its own part of the data,
     as from `DistributedSampler(data, kit.world_size, kit.rank)`. If `run.folder` holds snapshots, training resumes from
@@ -66,7 +71,8 @@ def attach(
     check_optimizer(optimizer)
     check_steps_without_closure(optimizer)
     callbacks = check_callbacks(callbacks)
-    settings, notices = with_launcher_settings(load_kit_config(config))
+    defaults = _defaults_for(model)
+    settings, notices = with_launcher_settings(load_kit_config(config, defaults), defaults)
     if settings.script.model_dump(exclude_defaults=True):
         notices.append("Note: the settings in [script] have no effect, because they apply only to a Trainer.")
     if "start_s" in settings.membership.model_dump(exclude_defaults=True):
@@ -91,6 +97,16 @@ def attach(
         outcome.write_setup_failure(session.run, session.rank, error)
         session.fail()
         raise
+
+
+def _defaults_for(model: nn.Module) -> toml.Table:
+    """Return the default settings, with mixed precision if the model is known to suit it."""
+    libraries = {type(module).__module__.partition(".")[0] for module in model.modules()}
+    dtypes = {parameter.dtype for parameter in model.parameters() if parameter.requires_grad}
+    # A script that has cast its weights has chosen the precision itself.
+    if libraries.isdisjoint(AUTOCAST_LIBRARIES) or dtypes != {torch.float32}:
+        return ATTACH_DEFAULTS
+    return toml.overlay(ATTACH_DEFAULTS, {"precision": {"compute": "auto"}})
 
 
 def _write_report(run: RunFolder) -> None:

@@ -16,7 +16,6 @@ from trainingkit.config.saved import (
     with_stored_defaults,
 )
 from trainingkit.config.schema import KitConfig, Recipe
-from trainingkit.config.sections import NO_BALANCE
 from trainingkit.core import toml
 from trainingkit.core.choices import nearest
 from trainingkit.core.errors import ConfigError, RunFolderError
@@ -42,14 +41,12 @@ BUNDLED = (Path(__file__).parents[1] / "recipes", Path(__file__).parents[3] / "r
 """The locations of the bundled recipes in an installed wheel and in a source checkout."""
 
 ATTACH_DEFAULTS: toml.Table = {
-    "balance": NO_BALANCE,
     "run": {"threads": None, "tune": False, "fused_kernels": "off"},
     "step": {"clip_norm": 0.0},
-    "snapshot": {"max_interval": "off"},
     "precision": {"compute": "fp32", "auto_fp16": False},
     "memory": {"chunked_loss": "off"},
 }
-"""Defaults for `attach` that differ from a recipe's, so that a script behaves as before unless it opts in."""
+"""Defaults for `attach` that differ from a recipe's, because the script's own code decides these things."""
 RECIPE_ONLY_KEYS = {*Recipe.model_fields, "pretrain"} - KitConfig.model_fields.keys()
 """Recipe keys that `attach` does not accept, because the script builds those objects itself."""
 
@@ -220,8 +217,10 @@ def load_run_recipe(run: RunFolder, overrides: Iterable[str] = ()) -> Recipe:
     return resolve_recipe(check(Recipe, table, options=True))
 
 
-def load_kit_config(source: str | Path | Mapping[str, Any] | KitConfig | None) -> KitConfig:
-    """Load the settings for `attach` from a TOML file or a mapping, with `ATTACH_DEFAULTS` as the defaults.
+def load_kit_config(
+    source: str | Path | Mapping[str, Any] | KitConfig | None, defaults: toml.Table = ATTACH_DEFAULTS
+) -> KitConfig:
+    """Load the settings for `attach` from a TOML file or a mapping, on top of `defaults`.
 
     If the settings extend a recipe, they inherit only the keys that apply to a custom loop.
 
@@ -242,7 +241,7 @@ def load_kit_config(source: str | Path | Mapping[str, Any] | KitConfig | None) -
         path = user_path(source)
         given = toml.load(path, field="config", remedy=remedy, named=bundled_recipes())
         given = _drop_inherited_recipe_keys(toml.read(path), given)
-    config = check(KitConfig, toml.overlay(ATTACH_DEFAULTS, given))
+    config = check(KitConfig, toml.overlay(defaults, given))
     if config.run.epochs is not None:
         raise ConfigError(
             "`run.epochs` does not apply to a custom training loop.",

@@ -7,7 +7,7 @@ import os
 from collections.abc import Callable
 
 from trainingkit.config.local_settings import flatten, overrides_from
-from trainingkit.config.recipe import KitConfig, load_kit_config
+from trainingkit.config.recipe import ATTACH_DEFAULTS, KitConfig, load_kit_config
 from trainingkit.core import toml
 
 SETTINGS_VARIABLE = "TRAININGKIT_SCRIPT_SETTINGS"
@@ -25,14 +25,15 @@ def launcher_settings() -> toml.Table:
     return toml.apply_overrides({}, overrides_from(json.loads(os.environ.get(SETTINGS_VARIABLE, "{}"))))
 
 
-def with_launcher_settings(config: KitConfig) -> tuple[KitConfig, list[str]]:
+def with_launcher_settings(config: KitConfig, defaults: toml.Table = ATTACH_DEFAULTS) -> tuple[KitConfig, list[str]]:
     """Apply the launcher's settings to a script's own. Also return a notice for each value that they replace."""
     given = launcher_settings()
     if not given:
         return config, []
     own = config.model_dump(include=set(KitConfig.model_fields), exclude_unset=True)
     merged = load_kit_config(toml.overlay(own, given))
-    default, before, after = (flatten(each.model_dump(mode="json")) for each in (load_kit_config(None), config, merged))
+    configs = load_kit_config(None, defaults), config, merged
+    default, before, after = (flatten(each.model_dump(mode="json")) for each in configs)
     return merged, [
         f"Note: the command sets {key} to {after[key]!r}, instead of the script's {before[key]!r}."
         for key in flatten(given)

@@ -121,7 +121,6 @@ def kit_config(trainer: Any, call_number: int) -> KitConfig:
     # Online trainers compare the probabilities of their passes with those of generation, which needs equal weights.
     local_steps = {"max_every": 1} if is_online(trainer) else {}
     own: toml.Table = {
-        "balance": AUTO_BALANCE,
         "run": {"steps": trainer.state.max_steps, "device": args.device.type},
         "batch": {"global": args.train_batch_size * args.gradient_accumulation_steps},
         "step": {"clip_norm": max(0.0, args.max_grad_norm or 0.0)},

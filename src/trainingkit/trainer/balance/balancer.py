@@ -37,8 +37,8 @@ from trainingkit.trainer.balance.timing_slots import TimingSlots
 
 FIXED_PHASES = ("encode", "decode", "update", "other")
 """Phases whose duration does not depend on the batch size. `wire` and `stall` are idle time and do not count."""
-ROW_VALUES = 2 + len(SCALING_PHASES) + 4
-"""The values that a rank sends: its work, the seconds of each batch-dependent phase, fixed seconds, and four more."""
+ROW_VALUES = 2 + len(SCALING_PHASES) + 5
+"""The values that a rank sends: its work, the seconds of each batch-dependent phase, fixed seconds, and five more."""
 STORED_AFTER = (MIN_WINDOW, MAX_WINDOW, HISTORY_STEPS)
 """The numbers of steps with the same split after which the speeds are stored for later runs."""
 EARLIER_RUNS = "as in earlier runs on these machines"
@@ -59,10 +59,12 @@ class RankReport(NamedTuple):
     Attributes:
         exchange_s: The duration of its hidden exchange.
         fitting_size: The largest batch that should fit in its memory, if samples are dealt by count.
+        loss_communicates: See `Balancer`.
     """
 
     exchange_s: float
     fitting_size: float
+    loss_communicates: bool
 
 
 class Balancer:
@@ -82,6 +84,7 @@ class Balancer:
         restart_s: The loop's startup time in seconds, or None if it cannot restart itself.
         wants_restart: Whether all ranks should now restart from a snapshot to repartition the pipeline.
         straggler: A rank that the latest step has shown to slow the run down, or None.
+        loss_communicates: Whether a script's loss function has run a collective, which may need equal batches.
     """
 
     def __init__(
@@ -100,6 +103,7 @@ class Balancer:
         self.restart_s: float | None = None
         self.wants_restart = False
         self.straggler: Straggler | None = None
+        self.loss_communicates = False
         self.name = name
         self._notify = notify
         self._rank = rank
@@ -170,10 +174,10 @@ class Balancer:
         return [timing for timing, _ in rows], [report for _, report in rows]
 
     def _read_row(self, step: int, row: Sequence[float]) -> tuple[StepTiming, RankReport]:
-        samples, *scaling_s, fixed_s, labels, attention, exchange_s, fitting_size = row[:ROW_VALUES]
+        samples, *scaling_s, fixed_s, labels, attention, exchange_s, fitting_size, communicates = row[:ROW_VALUES]
         fit = SpeedFit.from_row(row[ROW_VALUES:]) if len(row) > ROW_VALUES else None
         timing = StepTiming(step, int(samples > 0), tuple(scaling_s), fixed_s, Work(samples, labels, attention), fit)
-        return timing, RankReport(exchange_s, fitting_size)
+        return timing, RankReport(exchange_s, fitting_size, bool(communicates))
 
     def _conclude_step(self, *, is_equal: bool) -> None:
         """Update `straggler`, and save the measured speeds for later runs once they have been stable long enough.

@@ -48,6 +48,7 @@ def make_balance(
     may_idle: Collection[int] = (),
     is_dealt: bool = False,
     has_batch_norm: bool = False,
+    has_own_loop: bool = False,
 ) -> Dealer:
     """Create the load balancer for this session. Every rank must call this.
 
@@ -57,6 +58,7 @@ def make_balance(
         may_idle: The result of `ranks_that_may_idle`.
         is_dealt: Whether the gradient source deals the samples, so that no loader has to be balanced.
         has_batch_norm: Whether a rank needs several samples if it has any.
+        has_own_loop: Whether a script's loss function is called. Its first step shows whether batches may differ.
 
     Raises:
         ConfigError: If manual shares do not match the number of ranks. A resumed run uses equal shares instead.
@@ -85,7 +87,15 @@ def make_balance(
     if ranks == 1 and not by_length:
         setting = NO_BALANCE
     elif can_measure and (ranks > 1 or setting == AUTO_BALANCE):
-        return _adaptive_balance(session, config, notify, may_idle, by_length=by_length, has_batch_norm=has_batch_norm)
+        return _adaptive_balance(
+            session,
+            config,
+            notify,
+            may_idle,
+            by_length=by_length,
+            has_batch_norm=has_batch_norm,
+            starts_equal=has_own_loop,
+        )
     if not by_length:
         may_idle = ()  # With fixed shares of `batch.size`, every rank keeps a sample.
     return Dealer(
@@ -107,6 +117,7 @@ def _adaptive_balance(
     *,
     by_length: bool,
     has_batch_norm: bool,
+    starts_equal: bool,
 ) -> Dealer:
     """Create a balancer that measures rank speeds. "auto" needs only one collective, which keeps regrouping fast."""
     host, device = local_hardware(session)
@@ -117,7 +128,7 @@ def _adaptive_balance(
     hosts, devices, kinds, records, tokens = zip(*rows, strict=True)
     speed_cache = SpeedCache(name_workers(list(zip(hosts, devices, strict=True))))
     if config.balance == AUTO_BALANCE:
-        known = speed_cache.load() if session.rank == 0 and len(hosts) > 1 else None
+        known = speed_cache.load() if session.rank == 0 and len(hosts) > 1 and not starts_equal else None
     else:
         known = known_speeds(session, config.balance, hosts, speed_cache)
         records = [()] * len(hosts)  # The file takes precedence.

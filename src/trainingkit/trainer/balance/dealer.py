@@ -68,6 +68,9 @@ LOADERS_DIFFER = (
     "Batches are split equally because the ranks' loaders differ. To balance by speed, give every rank the "
     "same num_workers and prefetch_factor."
 )
+LOSS_COMMUNICATES = (
+    "Batches are not balanced by speed, because the loss function runs a collective, which may need equal shapes."
+)
 
 
 def check_sample_count(required: int, global_batch: int) -> None:
@@ -368,11 +371,15 @@ class Dealer(Balancer):
         agreed: Sequence[float],
         left: int | None,
     ) -> SplitChange | None:
-        own = RankReport(self._exchange_s, 0.0 if self._counted is None else self._counted.measure_fitting_size())
+        fitting_size = 0.0 if self._counted is None else self._counted.measure_fitting_size()
+        own = RankReport(self._exchange_s, fitting_size, self.loss_communicates)
         self._exchange_s = 0.0
         timings, reports = self._exchange_timings(agreed, step, work, phases, own)
         if not any(timing.samples for timing in timings):
             return None  # This is the first step, or some turns are still to come.
+        if any(report.loss_communicates for report in reports):
+            self._warn_once(LOSS_COMMUNICATES)
+            return None
         if self._counted is not None:
             self._counted.set_fitting_sizes([report.fitting_size for report in reports])
         if self._has_late_ranks:

@@ -107,6 +107,7 @@ def build_state(
         may_idle=may_idle,
         is_dealt=driver.deals_samples,
         has_batch_norm=has_batch_norm(model),
+        has_own_loop=driver.has_own_loop,
     )
     bf16_updates = make_updates(
         optimizer,

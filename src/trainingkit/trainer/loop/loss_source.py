@@ -14,8 +14,10 @@ from contextlib import AbstractContextManager
 from typing import Any
 
 import torch
+import torch.distributed as dist
 
 from trainingkit.cluster.default_device import script_default_device
+from trainingkit.compat.distributed import count_collectives
 from trainingkit.data.batch import RankBatch
 from trainingkit.device import is_gpu, keep_host_values
 from trainingkit.models.chunked_loss import chunked_heads
@@ -32,6 +34,11 @@ from trainingkit.trainer.memory.fitting import MemoryFitter
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.step_result import MicroBatch
 from trainingkit.trainer.state.train_state import TrainState
+
+UNEQUAL_BATCH = (
+    "TrainingKit has changed this rank's batch size to balance the ranks' speeds. "
+    'If the loss function needs a fixed size, pass {"balance": "off"} in the settings of attach.'
+)
 
 
 class LossSource:
@@ -229,10 +236,25 @@ class LossSource:
     def _forward(self, micro_batch: MicroBatch) -> torch.Tensor:
         clock = self._state.clock
         begin = clock.mark()
-        with script_default_device(), self._state.compute.forward():
+        watched = self._watch_script_loss() if self._has_peers and self._state.driver.has_own_loop else NULL_CONTEXT
+        with watched, script_default_device(), self._state.compute.forward():
             loss = find_loss(micro_batch.loss_fn(self._sync.module, micro_batch.batch))
         clock.add(("forward",), begin, clock.mark())
         return loss
+
+    @contextlib.contextmanager
+    def _watch_script_loss(self) -> Iterator[None]:
+        """Notice a loss function that needs equal batches, because it communicates or fails on another size."""
+        balance = self._state.balance
+        collectives = count_collectives(dist.group.WORLD)
+        try:
+            yield
+        except Exception as error:
+            if balance.splits_unequally:
+                error.add_note(UNEQUAL_BATCH)
+            raise
+        if count_collectives(dist.group.WORLD) != collectives:
+            balance.loss_communicates = True
 
     def _find_weight(self, loss: torch.Tensor, micro_batch: MicroBatch) -> float:
         if micro_batch.weight is not None:

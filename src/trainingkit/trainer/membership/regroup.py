@@ -609,6 +609,7 @@ def resize_state(
         may_idle=ranks_that_may_idle(state.model, 0 if parallel else replicas, is_script=state.driver.runs_user_code),
         is_dealt=state.driver.deals_samples,
         has_batch_norm=has_batch_norm(state.model),
+        has_own_loop=state.driver.has_own_loop,
     )
     spec = state.config.sync.setting.local_steps  # one replica needs that state only for an outer step
     as_local_steps = replicas > 1 or (spec is not None and not spec.every.is_mean)
