@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from generators.results import find_row, load
+from generators.results import describe_steps_saved, find_row, load
 from generators.tables import table
 from trainingkit.config.recipe import load_kit_config
-from trainingkit.planner.failures import RESTART_S
+from trainingkit.sync.auto.extra_steps import typical_extra_steps
+from trainingkit.sync.auto.levels import SHORT_DELAY_LEVELS
 
 RECOVERING_HOSTS = 1000
 FILE_SYSTEM_GB_S = 100
@@ -13,6 +14,7 @@ A100_FLOPS = 312e12
 GPT3_FLOP = 6 * 175e9 * 300e9
 REPRODUCED, PARTLY, CALCULATED, IMPOSSIBLE = "reproduced", "partly", "calculated", "impossible"
 UNMEASURED = "not measured"
+PREFERRED_LEVEL = SHORT_DELAY_LEVELS[0]
 
 
 def _figure(result: str, prefix: str, form: str) -> str:
@@ -27,13 +29,45 @@ def _describe_recovery() -> str:
     resume_s = max(row["resume_s"] for row in rows)
     read_s = RECOVERING_HOSTS * max(row["own_gb"] * row["resume_read"] for row in rows) / FILE_SYSTEM_GB_S
     timeout_s = load_kit_config({"extends": "datacentre"}).sync.timeout_s
-    minutes = (timeout_s + RESTART_S + resume_s + read_s) / 60
+    restart_s = find_row(load("chaos"), series="torchrun")["pause_s"]
+    minutes = (timeout_s + restart_s + resume_s + read_s) / 60
     return (
         f"About {minutes:.0f} minutes for a 1B model on 8,000 ranks: {timeout_s:.0f} s to notice a silent host, "
-        f"{RESTART_S:.0f} s to restart as on three hosts, {resume_s:.0f} s of "
+        f"{restart_s:.0f} s to restart as torchrun does on three hosts, {resume_s:.0f} s of "
         f"[rehearsed bookkeeping](scale.md#cluster-jobs-rehearsed), and {read_s:.0f} s to read the snapshot once per "
         f"host at an assumed {FILE_SYSTEM_GB_S} GB/s in total. That omits the scheduler's queue, NCCL's start and the "
         "lost steps."
+    )
+
+
+def _describe_kills() -> str:
+    """Give the range of the pauses after a kill, with whole replicas and with split ones."""
+    whole = [row["pause_s"] for row in load("chaos").rows if row["series"] == "kills"]
+    split = [row["kill_pause_s"] for row in load("cluster-pauses").rows]
+    return (
+        f"In small elastic runs, [a kill](techniques.md#pauses-when-hosts-fail) paused the other hosts for "
+        f"{min(whole):.1f} to {max(whole):.1f} s, and the other "
+        f"[split replica](techniques.md#a-slow-replica-that-loses-a-rank) for {min(split):.1f} to {max(split):.1f} s."
+    )
+
+
+def _describe_streamed_convnet() -> str:
+    """Compare the accuracy of the convolutional network under streaming with that under DDP."""
+    row = find_row(load("streaming"), task="convnet", method=str(PREFERRED_LEVEL))
+    kept = (100 - row["metric"]) / (100 - row["ddp"])  # The metric is the error in percent.
+    return (
+        f"A [small convolutional network](quality.md#streaming) kept {kept:.1%} of DDP's accuracy, with "
+        f"{PREFERRED_LEVEL.bits_per_step:.2f} bits per value instead of 32."
+    )
+
+
+def _describe_streamed_encoder() -> str:
+    """Compare the loss of LoRA on MiniLM under streaming with that under DDP."""
+    row = find_row(load("streaming"), task="lora", method=str(PREFERRED_LEVEL))
+    return (
+        f"With {PREFERRED_LEVEL.bits_per_step:.2f} bits per value, [LoRA on MiniLM](quality.md#streaming) ended at a "
+        f"loss of {row['metric']:.2f}, and DDP at {row['ddp']:.2f}. Accuracy and time were not measured, and "
+        "compression does not reduce latency."
     )
 
 
@@ -42,25 +76,26 @@ def render() -> str:
     ratio = find_row(load("quality-full"), codec="lowrank(48)|int4+embeddings")["ratio"]
     network = load("network")
     plain, compressed = (find_row(network, contender=name)["kept_share"] for name in ("plain", "squeezed"))
+    papers = load("papers")
+    step_shares = [row["step_share"] for row in papers.rows]
+    resnet_share = find_row(papers, workload="resnet")["step_share"]
     rows = [
         (
             "Traffic cut to 1/10 and 1/20",
             REPRODUCED if ratio >= 20 else PARTLY,
             f"A [fine-tune](quality.md) sent 1/{ratio:.0f}, and kept {_figure('quality-full', 'kept[lowrank', '.1%')} "
-            "of the improvement. From scratch, such ratios raise the loss.",
+            f"of the improvement. With streaming, the median task needs {typical_extra_steps(PREFERRED_LEVEL):.0%} "
+            "more steps.",
         ),
         (
             "87% less data at 99.2% of the accuracy (ResNet-152)",
             PARTLY,
-            f"A [small ResNet](techniques.md#quality-against-bits) kept "
-            f"{_figure('frontier-3-seeds', 'resnet_kept_at_87', '.0f')}%.",
+            _describe_streamed_convnet(),
         ),
         (
             "92% less communication time for 0.3% of accuracy (BERT-base)",
             PARTLY,
-            f"[MiniLM](techniques.md#quality-against-bits) lost "
-            f"{_figure('frontier-3-seeds', 'bert_loss_at_92', '.2f')} points with a "
-            "simulated scheme. That counts bytes, and compression does not reduce latency.",
+            _describe_streamed_encoder(),
         ),
         (
             "Compute share from 68% to 91%",
@@ -84,9 +119,7 @@ def render() -> str:
         (
             "Recovery from 47 to 8 minutes at 1,000 nodes",
             CALCULATED,
-            f"{_describe_recovery()} On three hosts, [a kill](techniques.md#pauses-when-hosts-fail) "
-            "paused an elastic run for a median of "
-            f"{_figure('chaos-overnight', 'kill_pause_median_s', '.1f')} s.",
+            f"{_describe_recovery()} {_describe_kills()}",
         ),
         (
             "40% less memory at 99.7% of the quality",
@@ -111,7 +144,9 @@ def render() -> str:
         (
             "83% fewer steps",
             PARTLY,
-            f"[Muon](techniques.md#fewer-steps) saved {_figure('steps', 'steps_saved', '.0%')} over tuned AdamW.",
+            f"On five small models, [the defaults of `pretrain`](techniques.md#against-published-recipes) saved from "
+            f"{describe_steps_saved(max(step_shares))} to {describe_steps_saved(min(step_shares))} of a tuned plain "
+            "loop's steps.",
         ),
         (
             "19.7x per dollar",
@@ -133,8 +168,8 @@ def render() -> str:
         (
             "ResNet-152 in 15 epochs instead of 120",
             PARTLY,
-            f"That is {1 - 15 / 120:.0%} fewer steps. On a small ResNet, [Muon](techniques.md#fewer-steps) saved "
-            f"{_figure('steps', 'steps_saved[resnet]', '.0%')} over tuned AdamW.",
+            f"That is {1 - 15 / 120:.0%} fewer steps. On a [small ResNet](techniques.md#against-published-recipes), "
+            f"the defaults saved {describe_steps_saved(resnet_share)} of a tuned plain loop's steps.",
         ),
         (
             "BERT-large in 8 hours instead of 72",

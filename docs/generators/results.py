@@ -78,14 +78,21 @@ def optimizer_advice() -> str:
     return table(("Model", "Fewest steps, as on a slow link", "Least time on one CPU", "Best `lr`, `muon_lr`"), rows)
 
 
+def describe_steps_saved(step_share: float | None) -> str:
+    """Format the share of the steps that a row of `bench papers` saves. Its shortest run gives only a bound."""
+    if step_share is None:
+        return "none"
+    saved = f"{1 - step_share:.0%}"
+    return f"at least {saved}" if step_share == STEP_SHARES[-1] else saved
+
+
 def published_recipes() -> str:
     """Tabulate the mean errors of `bench papers`, and the share of the steps that TrainingKit saves."""
     rows = []
     for row in load("papers").rows:
         form = "{:.3f}" if WORKLOADS[row["workload"]].seq_len else "{:.1f}%"
         plain, ours = (form.format(fmean(row[key])) for key in ("plain", "ours_x1"))
-        share = row["step_share"]
-        saved = "none" if share is None else f"{'at least ' if share == STEP_SHARES[-1] else ''}{1 - share:.0%}"
+        saved = describe_steps_saved(row["step_share"])
         rows.append((row["workload"], f"{row['steps']:,}", row["plain_rate"], plain, ours, saved))
     return table(("Model", "Steps", "Tuned rate", "Plain loop", "TrainingKit", "Steps saved"), rows)
 
