@@ -21,7 +21,6 @@ GENERATORS: dict[str, Callable[..., str]] = {
     "optimizer-advice": results.optimizer_advice,
     "published-recipes": results.published_recipes,
     "mixtures-against-dense": results.mixtures_against_dense,
-    "script-speedups": results.script_speedups,
     "scaling-calculated": scaling.calculated,
     "scaling-homes": homes.measured,
     "scaling-largest": homes.largest,

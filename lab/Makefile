@@ -18,7 +18,6 @@ bench-efficiency-pretrain: BENCH = efficiency --cases pretrain
 bench-headline-job: BENCH = headline --cases whole-job --cold
 bench-headline-default: BENCH = headline --cases long-job --all-cores
 bench-headline-long: BENCH = headline --cases long-job
-bench-headline-scripts: BENCH = headline --cases script-sft,script-dpo,script-dpo-hosts,script-grpo-hosts
 bench-headline-targets: BENCH = headline
 bench-headline-targets: JSON = --json $(RESULTS)/headline.json
 bench-network bench-exchange: BENCH = $* --page $(RESULTS)/$*.html

@@ -42,23 +42,6 @@ def site_files() -> dict[str, str]:
     return files
 
 
-def script_speedups() -> str:
-    """Tabulate the script cases of `bench headline`. A ratio has an interval if it has several rounds or steps."""
-    result = load("headline-scripts")
-    rivals = {"trl-defaults": "`python script.py`", "trl-fastest": "TRL's fastest settings"}
-    ratios: dict[tuple[str, str], dict[str, str]] = {}
-    for row in (row for row in result.rows if row["kind"] == "script-ratio"):
-        bounds = "" if row["value_low"] is None else f" ({row['value_low']:.2f} to {row['value_high']:.2f})"
-        ratios.setdefault((row["case"], row["against"]), {})[row["of"]] = f"{row['value']:.2f}{bounds}"
-    rows = []
-    for (case, rival), own in ratios.items():
-        work = result.facts["scripts"][case]
-        script = f"{work['trainer']}, {work['settings']['max_steps']} steps"
-        hosts = 1 if rival in rivals else 2
-        rows.append((script, hosts, rivals.get(rival, "One host"), own["launch to exit"], own.get("step", "-")))
-    return table(("Script", "Hosts", "Against", "Speedup from launch to exit", "Speedup of a step"), rows)
-
-
 def optimizer_advice() -> str:
     """Recommend an optimizer for each model of `bench steps`, where an interval excludes a tie."""
     result = load("steps")

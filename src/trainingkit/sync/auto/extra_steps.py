@@ -40,7 +40,7 @@ HIDING = 0.25
 LOCAL_STEPS, PER_LOCAL_STEP = 0.19, 0.04
 """The cost of hiding, and of whole sync rounds with their period, on two ranks with Muon."""
 LONG_RUN_HIDING = 0.07
-"""The cost of hiding in a long run with a large batch, on two ranks with Muon. Two such runs gave 2% and 11%."""
+"""The cost of hiding in a long run with a large batch, on two ranks with Muon. It is fitted to two such runs."""
 SHORT_RUN_UPDATES, LONG_RUN_UPDATES = 700, 1000
 """Between these lengths, the cost falls linearly from `HIDING` to `LONG_RUN_HIDING`."""
 LARGE_BATCH_TOKENS = 6144

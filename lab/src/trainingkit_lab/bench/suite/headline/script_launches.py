@@ -41,7 +41,7 @@ Run = tuple[str, str]
 
 
 def fastest_settings() -> dict[str, Any]:
-    """Return TRL's fastest settings for the same batches on a CPU; docs/benchmarks/speed.md lists those tried."""
+    """Return TRL's fastest settings for the same batches on a CPU, where padding-free batches are no faster."""
     settings = {"per_device_train_batch_size": 1, "gradient_accumulation_steps": 8, "gradient_checkpointing": False}
     return settings | ({"model_init_kwargs": {"dtype": "bfloat16"}} if has_fast_bf16() else {"bf16": False})
 
