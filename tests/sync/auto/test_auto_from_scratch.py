@@ -19,7 +19,7 @@ from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.auto.rule import choose_level
 
 SHAPES = ((1024, 96), *[(96, 96)] * 8, *[(288, 96)] * 6)
-"""The model of docs/benchmarks/quality.md."""
+"""The matrices of the small decoder to which the extra steps from scratch were fitted."""
 MUON = Pretraining(2, uses_muon=True)
 
 

@@ -34,7 +34,7 @@ from trainingkit.sync.every import (
 PLAIN = "none"
 """The codec string for DDP's uncompressed all-reduce."""
 START_CODEC = "all|int4(block=64)"
-"""The strongest dense codec without normalization. No frontier benchmark shows a worse loss with it."""
+"""The strongest dense codec without normalization. It hardly changes the loss of small models."""
 SAMPLE_SIDE = 1024
 MAX_EVERY = 32
 """The default limit on local steps."""
