@@ -40,7 +40,6 @@ bench-chaos-kills: JSON = --json $(RESULTS)/chaos.json
 bench-chaos-joins: BENCH = chaos --parts goodput,loss,faults,torchft
 bench-chaos-delay: BENCH = chaos --parts kills,leaves,goodput --delay 20ms
 bench-chaos-tunnel: BENCH = chaos --parts tunnel,relay
-bench-chaos-overnight bench-chaos-overnight-plain: BENCH = chaos --parts $(*:chaos-%=%)
 bench-network-auto-%: BENCH = network --codec auto --link $(*:network-auto-%=%) --contenders plain --rounds 8 --minutes 3 --loss-steps 0
 
 # A benchmark in parts runs all of them, one at a time, and fails if any part does.
