@@ -18,7 +18,6 @@ GENERATORS: dict[str, Callable[..., str]] = {
     "claims": claims.render,
     "memory-estimates": memory_table.render,
     "recipe-keys": recipe_keys.render,
-    "optimizer-advice": results.optimizer_advice,
     "published-recipes": results.published_recipes,
     "mixtures-against-dense": results.mixtures_against_dense,
     "scaling-calculated": scaling.calculated,

@@ -42,25 +42,6 @@ def site_files() -> dict[str, str]:
     return files
 
 
-def optimizer_advice() -> str:
-    """Recommend an optimizer for each model of `bench steps`, where an interval excludes a tie."""
-    result = load("steps")
-    checks = {check.name: check for check in result.checks}
-
-    def winner(name: str) -> str:
-        saved = checks[name].value
-        if checks[name].holds:
-            return f"Muon, by {saved:.0%}"
-        return f"AdamW, by {1 - 1 / (1 - saved):.0%}" if (checks[name].high or 0) < 0 else "either"
-
-    rows = [
-        (task, winner(f"steps_saved[{task}]"), winner(f"time_saved[{task}]"), f"{row['lr']:.2g}, {row['muon_lr']:.2g}")
-        for row in result.rows
-        if row["optimizer"] == "Muon" and (task := row["task"])
-    ]
-    return table(("Model", "Fewest steps, as on a slow link", "Least time on one CPU", "Best `lr`, `muon_lr`"), rows)
-
-
 def describe_steps_saved(step_share: float | None) -> str:
     """Format the share of the steps that a row of `bench papers` saves. Its shortest run gives only a bound."""
     if step_share is None:

@@ -1,7 +1,7 @@
 """Derive a pretraining run from a model size and an amount of text, without importing torch.
 
 The size determines the shape, the vocabulary and the sequence length. The token budget determines the batch size, and
-the resulting number of steps determines the learning rates. See docs/benchmarks/techniques.md for the measurements.
+the resulting number of steps determines the learning rates. See docs/reference/recipes.md for the rule's limits.
 """
 
 from __future__ import annotations
