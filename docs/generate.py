@@ -22,7 +22,6 @@ GENERATORS: dict[str, Callable[..., str]] = {
     "mixtures-against-dense": results.mixtures_against_dense,
     "scaling-calculated": scaling.calculated,
     "scaling-homes": homes.measured,
-    "scaling-largest": homes.largest,
     "scaling-pace": scaling.pace,
     "scaling-rehearsal": scaling.rehearsal,
     "streaming-charged": streaming.charged_steps,

@@ -26,7 +26,6 @@ bench-titan-steps: BENCH = titan --parts steps
 bench-titan-link: BENCH = titan --parts link
 bench-papers-experts: BENCH = papers --part experts
 bench-pace: BENCH = scale --parts pace --parallel 1 --minutes 95
-bench-homes: BENCH = scale --parts homes
 bench-rehearsal: BENCH = scale --parts rehearsal
 bench-rehearsal-split: BENCH = scale --parts rehearsal --jobs 70B-32-p2-c2-t8
 bench-balance: BENCH = balance --minutes 22

@@ -29,15 +29,6 @@ def measured() -> str:
     return table(("Network", "Hosts", "Speedup", "To the same loss", "Printed", "Advised", "Level"), lines)
 
 
-def largest() -> str:
-    """Return a sentence on the largest run, which was timed only over steady steps."""
-    row = max(load_scale("homes").rows, key=lambda row: row["hosts"])
-    return (
-        f"With a relay, the steady steps of {row['hosts']} homes are {row['pace']:.1f} times as fast as one host's. "
-        f"That is {row['gain']:.1f} times to the same loss."
-    )
-
-
 def chart() -> str:
     """Return an SVG image with one line for each route, below the ideal speedup."""
     elements = [

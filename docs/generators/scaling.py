@@ -92,8 +92,6 @@ def pace() -> str:
     result = load_scale("pace")
     lines = []
     for stored in result.rows:
-        if "own_work_s" not in stored:
-            continue  # It counts neither compiling nor TrainingKit's own work, so it is too favorable.
         row = Row(stored["run"])
         if row.is_on_many_homes:
             continue  # It has a table of its own.

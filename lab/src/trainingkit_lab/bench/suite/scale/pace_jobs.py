@@ -72,6 +72,7 @@ JOBS = {
     "lora1b": GpuJob("1B LoRA", 6_300_000, 0.67, (12, 8, 8192), is_lora=True),
     "full500m": GpuJob("0.5B, all weights", 500_000_000, 5.0, (6, 1240, 1240), steps=100),
     "bert": GpuJob("BERT-base", 108_000_000, 0.125, (4, 1088, 1088), steps=1000, vectors=122_000),
+    # The step times are an RTX 3090's, from kohya_ss issue 1730 and from timm's benchmarks.
     "sdxl": GpuJob("SDXL LoRA", 27_000_000, 1.2, (24, 8, 6144), is_lora=True),
     "resnet50": GpuJob("ResNet-50", 25_600_000, 0.42, (5, 800, 800), steps=500, channels=26_560),
     "nanogpt": GpuJob("nanoGPT", 124_000_000, 4.6, (2, 1240, 1240), steps=100),
