@@ -26,16 +26,15 @@ TASKS = {
 
 
 def measured_steps() -> str:
-    """Return the table that "auto" uses."""
+    """Return the rows for two hosts of the table that "auto" uses."""
     lines = []
     for row in MEASURED_STEPS:
-        reply = f"{row.reply_bits:.2f}" if row.replicas > 2 else ""
+        if row.replicas > 2:
+            continue
         kinds = row.median, row.from_scratch, row.finetuning, row.muon
         figures = ["" if steps is None else f"{steps:.0%}" for steps in kinds]
-        case = row.replicas, row.delay, f"{row.bits:.2f}", reply
-        lines.append((*case, row.tasks, row.seeds, *figures))
-    columns = ("Hosts", "Delay", "Bits", "Reply bits", "Tasks", "Seeds")
-    return table((*columns, "Extra steps", "From scratch", "Fine-tuning", "Muon"), lines)
+        lines.append((row.delay, f"{row.bits:.2f}", *figures))
+    return table(("Delay", "Bits", "Extra steps", "From scratch", "Fine-tuning", "Muon"), lines)
 
 
 def charged_steps() -> str:
