@@ -3,6 +3,7 @@
 The baseline is tuned fp32 DDP with AdamW, padded batches and restarts from checkpoints, on two unequal hosts. Packing
 and fused kernels, mixed precision, Muon, compression, overlap, load balancing and elastic recovery are added in turn.
 Times are composed from loss curves, step times and recovery times, and the final configuration is also timed whole.
+Each technique's factor depends on the order of the stages.
 
 It takes about 30 minutes on two idle cores, downloads a model, and needs root. The --json file is rewritten after each
 trial, and a later command runs only the trials that it lacks. Trials of other inputs, code or CPUs are measured afresh.

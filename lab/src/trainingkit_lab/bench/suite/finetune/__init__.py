@@ -2,6 +2,7 @@
 
 Reports real tokens per second, start-up, peak memory and the share of the measured matmul peak. Runs on the first
 GPU if there is one. Takes about 10 minutes on two idle CPU cores. Needs TRL: pip install trl.
+TRL is not compiled.
 
 Examples:
   trainingkit bench finetune --json finetune.json

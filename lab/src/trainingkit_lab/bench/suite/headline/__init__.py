@@ -18,7 +18,7 @@ The chat cases measure the start-up and throughput of the finetune recipe agains
 PowerSGD and local SGD. They use no invitation, and evaluate only at the start and the end. Local SGD has one round per
 launch, and would be faster with a longer period. A skipped rival is bounded by its transfer time plus its share of
 TRL's time on one host, minus their possible overlap. Together they take about 45 minutes. A repeated command runs only
-the launches that its --json file lacks for the installed code.
+the launches that its --json file lacks for the installed code. The intervals omit the variation between launches.
 
 scratch, full and lora are the default. They measure the time from launch to a target loss with hand-picked codecs, and
 compose most rivals' times from steps and step times. Run --part tune first. Each of the two commands takes about an

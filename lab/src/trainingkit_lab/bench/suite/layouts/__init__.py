@@ -6,6 +6,7 @@ launch is cached, so an interrupted call resumes. After a change to the source, 
 
 With --model, it fine-tunes that chat model instead, on two invited hosts at 10 Mbit/s. It compares a pipeline with one
 host, and the automatic layout with the other one under each memory limit. That takes seven launches.
+Its times exclude start-up.
 
 Examples:
   trainingkit bench layouts --json layouts.json
