@@ -18,7 +18,6 @@ bench-efficiency-pretrain: BENCH = efficiency --cases pretrain
 bench-headline-job: BENCH = headline --cases whole-job --cold
 bench-headline-default: BENCH = headline --cases long-job --all-cores
 bench-headline-long: BENCH = headline --cases long-job
-bench-headline-scripts: BENCH = headline --cases script-sft,script-dpo,script-dpo-hosts,script-grpo-hosts
 bench-headline-targets: BENCH = headline
 bench-headline-targets: JSON = --json $(RESULTS)/headline.json
 bench-network bench-exchange: BENCH = $* --page $(RESULTS)/$*.html
@@ -27,7 +26,6 @@ bench-titan-steps: BENCH = titan --parts steps
 bench-titan-link: BENCH = titan --parts link
 bench-papers-experts: BENCH = papers --part experts
 bench-pace: BENCH = scale --parts pace --parallel 1 --minutes 95
-bench-homes: BENCH = scale --parts homes
 bench-rehearsal: BENCH = scale --parts rehearsal
 bench-rehearsal-split: BENCH = scale --parts rehearsal --jobs 70B-32-p2-c2-t8
 bench-balance: BENCH = balance --minutes 22
@@ -41,7 +39,6 @@ bench-chaos-kills: JSON = --json $(RESULTS)/chaos.json
 bench-chaos-joins: BENCH = chaos --parts goodput,loss,faults,torchft
 bench-chaos-delay: BENCH = chaos --parts kills,leaves,goodput --delay 20ms
 bench-chaos-tunnel: BENCH = chaos --parts tunnel,relay
-bench-chaos-overnight bench-chaos-overnight-plain: BENCH = chaos --parts $(*:chaos-%=%)
 bench-network-auto-%: BENCH = network --codec auto --link $(*:network-auto-%=%) --contenders plain --rounds 8 --minutes 3 --loss-steps 0
 
 # A benchmark in parts runs all of them, one at a time, and fails if any part does.

@@ -42,40 +42,12 @@ def site_files() -> dict[str, str]:
     return files
 
 
-def script_speedups() -> str:
-    """Tabulate the script cases of `bench headline`. A ratio has an interval if it has several rounds or steps."""
-    result = load("headline-scripts")
-    rivals = {"trl-defaults": "`python script.py`", "trl-fastest": "TRL's fastest settings"}
-    ratios: dict[tuple[str, str], dict[str, str]] = {}
-    for row in (row for row in result.rows if row["kind"] == "script-ratio"):
-        bounds = "" if row["value_low"] is None else f" ({row['value_low']:.2f} to {row['value_high']:.2f})"
-        ratios.setdefault((row["case"], row["against"]), {})[row["of"]] = f"{row['value']:.2f}{bounds}"
-    rows = []
-    for (case, rival), own in ratios.items():
-        work = result.facts["scripts"][case]
-        script = f"{work['trainer']}, {work['settings']['max_steps']} steps"
-        hosts = 1 if rival in rivals else 2
-        rows.append((script, hosts, rivals.get(rival, "One host"), own["launch to exit"], own.get("step", "-")))
-    return table(("Script", "Hosts", "Against", "Speedup from launch to exit", "Speedup of a step"), rows)
-
-
-def optimizer_advice() -> str:
-    """Recommend an optimizer for each model of `bench steps`, where an interval excludes a tie."""
-    result = load("steps")
-    checks = {check.name: check for check in result.checks}
-
-    def winner(name: str) -> str:
-        saved = checks[name].value
-        if checks[name].holds:
-            return f"Muon, by {saved:.0%}"
-        return f"AdamW, by {1 - 1 / (1 - saved):.0%}" if (checks[name].high or 0) < 0 else "either"
-
-    rows = [
-        (task, winner(f"steps_saved[{task}]"), winner(f"time_saved[{task}]"), f"{row['lr']:.2g}, {row['muon_lr']:.2g}")
-        for row in result.rows
-        if row["optimizer"] == "Muon" and (task := row["task"])
-    ]
-    return table(("Model", "Fewest steps, as on a slow link", "Least time on one CPU", "Best `lr`, `muon_lr`"), rows)
+def describe_steps_saved(step_share: float | None) -> str:
+    """Format the share of the steps that a row of `bench papers` saves. Its shortest run gives only a bound."""
+    if step_share is None:
+        return "none"
+    saved = f"{1 - step_share:.0%}"
+    return f"at least {saved}" if step_share == STEP_SHARES[-1] else saved
 
 
 def published_recipes() -> str:
@@ -84,8 +56,7 @@ def published_recipes() -> str:
     for row in load("papers").rows:
         form = "{:.3f}" if WORKLOADS[row["workload"]].seq_len else "{:.1f}%"
         plain, ours = (form.format(fmean(row[key])) for key in ("plain", "ours_x1"))
-        share = row["step_share"]
-        saved = "none" if share is None else f"{'at least ' if share == STEP_SHARES[-1] else ''}{1 - share:.0%}"
+        saved = describe_steps_saved(row["step_share"])
         rows.append((row["workload"], f"{row['steps']:,}", row["plain_rate"], plain, ours, saved))
     return table(("Model", "Steps", "Tuned rate", "Plain loop", "TrainingKit", "Steps saved"), rows)
 
