@@ -1,7 +1,7 @@
 """A simulated CUDA device, on which `pytest -m gpu` runs where there is no GPU.
 
 It rejects mixed devices, reports hazards regardless of timing, and traces synchronizations and transfers.
-See docs/reference/gpus.md for its use and its limits.
+See docs/design/testing.md for its use and its limits.
 
     plugin.py, build.py       compile the library and apply the `gpu` mark
     cuda_symbols.py           let the library take the place of a CUDA build's own
