@@ -267,12 +267,13 @@ def encode_row(
     # Masks take the place of branches, with which the compiler spills registers on some GPUs.
     old = tl.load(residual + row * width + lane, mask=inside & (has_old != 0), other=0.0)
     y = tl.where(has_old != 0, y + old, y)  # Adding zero would change the sign of -0.
+    # Storing before the selection saves registers. The chosen lanes are overwritten after the barrier.
+    tl.store(new_residual + row * width + lane, y, mask=inside & (has_new != 0))
     magnitude = tl.minimum(magnitude_of(y), INFINITE)
     tl.store(flag, 1, mask=tl.max(magnitude, axis=0) >= INFINITE)
     chosen, slot = select_largest(tl.where(inside, magnitude, -1), keep)
     tl.store(values + row * keep + slot, y, mask=chosen)
     tl.store(indices + row * keep + slot, lane, mask=chosen)
-    tl.store(new_residual + row * width + lane, y, mask=inside & (chosen == 0) & (has_new != 0))
     tl.debug_barrier()
     place = message + row * row_bytes
     number, length, position, valid = blocks_of_slots(keep, block, BLOCKS, LANES)
