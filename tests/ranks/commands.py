@@ -14,6 +14,7 @@ import contextlib
 import ctypes
 import faulthandler
 import importlib
+import multiprocessing.process
 import os
 import random
 import runpy
@@ -101,6 +102,7 @@ def _run(command: Command) -> None:
     os.environ.clear()
     os.environ.update(command.environment)
     os.chdir(command.folder)
+    multiprocessing.process.ORIGINAL_DIR = os.getcwd()  # A DataLoader's workers look for the script there.
     _show([sys.executable, *command.words], command.environment)
     if os.environ.get("PYTHONFAULTHANDLER"):
         faulthandler.enable()
