@@ -102,7 +102,7 @@ def _run(command: Command) -> None:
     os.environ.clear()
     os.environ.update(command.environment)
     os.chdir(command.folder)
-    multiprocessing.process.ORIGINAL_DIR = os.getcwd()  # A DataLoader's workers look for the script there.
+    multiprocessing.process.ORIGINAL_DIR = str(Path.cwd())  # A DataLoader's workers look for the script there.
     _show([sys.executable, *command.words], command.environment)
     if os.environ.get("PYTHONFAULTHANDLER"):
         faulthandler.enable()

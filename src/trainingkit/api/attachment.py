@@ -101,10 +101,15 @@ def attach(
 
 def _defaults_for(model: nn.Module) -> toml.Table:
     """Return the default settings, with mixed precision if the model is known to suit it."""
-    libraries = {type(module).__module__.partition(".")[0] for module in model.modules()}
-    dtypes = {parameter.dtype for parameter in model.parameters() if parameter.requires_grad}
-    # A script that has cast its weights has chosen the precision itself.
-    if libraries.isdisjoint(AUTOCAST_LIBRARIES) or dtypes != {torch.float32}:
+    trained = {parameter for parameter in model.parameters() if parameter.requires_grad}
+    if any(parameter.dtype != torch.float32 for parameter in trained):
+        return ATTACH_DEFAULTS  # A script that has cast its weights has chosen the precision itself.
+    others = set(trained)
+    for module in model.modules():
+        if type(module).__module__.partition(".")[0] in AUTOCAST_LIBRARIES:
+            others.difference_update(module.parameters())
+    # A library's model may be only a helper, such as the frozen network of a perceptual loss.
+    if 2 * sum(map(torch.numel, others)) >= sum(map(torch.numel, trained)):
         return ATTACH_DEFAULTS
     return toml.overlay(ATTACH_DEFAULTS, {"precision": {"compute": "auto"}})
 

@@ -14,9 +14,9 @@ def restart_workers(loader: DataLoader[Any]) -> None:
     loader._iterator = None
 
 
-def has_unstarted_workers(loader: object) -> bool:
-    """Return whether this is a plain DataLoader whose persistent workers have not been started yet."""
-    return type(loader) is DataLoader and loader.persistent_workers and loader._iterator is None
+def has_unstarted_workers(loader: DataLoader[Any]) -> bool:
+    """Return whether the loader has persistent workers that have not been started yet."""
+    return loader.persistent_workers and loader._iterator is None
 
 
 def with_indices(loader: DataLoader[Any], indices: Iterable[Any]) -> DataLoader[Any]:

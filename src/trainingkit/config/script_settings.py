@@ -33,7 +33,7 @@ def with_launcher_settings(config: KitConfig, defaults: toml.Table = ATTACH_DEFA
     own = config.model_dump(include=set(KitConfig.model_fields), exclude_unset=True)
     merged = load_kit_config(toml.overlay(own, given))
     configs = load_kit_config(None, defaults), config, merged
-    default, before, after = (flatten(each.model_dump(mode="json")) for each in configs)
+    default, before, after = (flatten(settings.model_dump(mode="json")) for settings in configs)
     return merged, [
         f"Note: the command sets {key} to {after[key]!r}, instead of the script's {before[key]!r}."
         for key in flatten(given)

@@ -37,8 +37,6 @@ from trainingkit.trainer.balance.timing_slots import TimingSlots
 
 FIXED_PHASES = ("encode", "decode", "update", "other")
 """Phases whose duration does not depend on the batch size. `wire` and `stall` are idle time and do not count."""
-ROW_VALUES = 2 + len(SCALING_PHASES) + 5
-"""The values that a rank sends: its work, the seconds of each batch-dependent phase, fixed seconds, and five more."""
 STORED_AFTER = (MIN_WINDOW, MAX_WINDOW, HISTORY_STEPS)
 """The numbers of steps with the same split after which the speeds are stored for later runs."""
 EARLIER_RUNS = "as in earlier runs on these machines"
@@ -59,12 +57,16 @@ class RankReport(NamedTuple):
     Attributes:
         exchange_s: The duration of its hidden exchange.
         fitting_size: The largest batch that should fit in its memory, if samples are dealt by count.
-        loss_communicates: See `Balancer`.
+        loss_communicates: Whether its script's loss function has run a collective.
     """
 
     exchange_s: float
     fitting_size: float
     loss_communicates: bool
+
+
+ROW_VALUES = len(SCALING_PHASES) + 4 + len(RankReport._fields)
+"""What a rank sends: the seconds of each batch-dependent phase, fixed seconds, three measures of work and a report."""
 
 
 class Balancer:
@@ -84,7 +86,6 @@ class Balancer:
         restart_s: The loop's startup time in seconds, or None if it cannot restart itself.
         wants_restart: Whether all ranks should now restart from a snapshot to repartition the pipeline.
         straggler: A rank that the latest step has shown to slow the run down, or None.
-        loss_communicates: Whether a script's loss function has run a collective, which may need equal batches.
     """
 
     def __init__(
@@ -103,7 +104,6 @@ class Balancer:
         self.restart_s: float | None = None
         self.wants_restart = False
         self.straggler: Straggler | None = None
-        self.loss_communicates = False
         self.name = name
         self._notify = notify
         self._rank = rank

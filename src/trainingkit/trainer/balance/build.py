@@ -58,7 +58,7 @@ def make_balance(
         may_idle: The result of `ranks_that_may_idle`.
         is_dealt: Whether the gradient source deals the samples, so that no loader has to be balanced.
         has_batch_norm: Whether a rank needs several samples if it has any.
-        has_own_loop: Whether a script's loss function is called. Its first step shows whether batches may differ.
+        has_own_loop: Whether a script's own loop gets the batches.
 
     Raises:
         ConfigError: If manual shares do not match the number of ranks. A resumed run uses equal shares instead.
@@ -94,7 +94,7 @@ def make_balance(
             may_idle,
             by_length=by_length,
             has_batch_norm=has_batch_norm,
-            starts_equal=has_own_loop,
+            is_unrequested=has_own_loop and "balance" not in config.model_fields_set,
         )
     if not by_length:
         may_idle = ()  # With fixed shares of `batch.size`, every rank keeps a sample.
@@ -117,7 +117,7 @@ def _adaptive_balance(
     *,
     by_length: bool,
     has_batch_norm: bool,
-    starts_equal: bool,
+    is_unrequested: bool,
 ) -> Dealer:
     """Create a balancer that measures rank speeds. "auto" needs only one collective, which keeps regrouping fast."""
     host, device = local_hardware(session)
@@ -128,7 +128,7 @@ def _adaptive_balance(
     hosts, devices, kinds, records, tokens = zip(*rows, strict=True)
     speed_cache = SpeedCache(name_workers(list(zip(hosts, devices, strict=True))))
     if config.balance == AUTO_BALANCE:
-        known = speed_cache.load() if session.rank == 0 and len(hosts) > 1 and not starts_equal else None
+        known = speed_cache.load() if session.rank == 0 and len(hosts) > 1 else None
     else:
         known = known_speeds(session, config.balance, hosts, speed_cache)
         records = [()] * len(hosts)  # The file takes precedence.
@@ -142,6 +142,7 @@ def _adaptive_balance(
         may_idle=may_idle,
         by_length=by_length,
         has_batch_norm=has_batch_norm,
+        is_unrequested=is_unrequested,
         batch_growth=batch_growth_meter(session.device, sharing=hosts.count(host), budget=config.memory.budget_bytes),
         name=lambda rank: f"rank {rank} ({hosts[rank]})",
         notify=notify,

@@ -18,6 +18,7 @@ import torch.distributed as dist
 
 from trainingkit.config.sections import is_adaptive_split
 from trainingkit.core.errors import ConfigError
+from trainingkit.core.logging import Detail
 from trainingkit.sync.control import max_over_ranks
 from trainingkit.trainer.balance.balancer import EARLIER_RUNS, STORED_AFTER, Balancer, RankReport, RewindableLoader
 from trainingkit.trainer.balance.batch_split import (
@@ -46,7 +47,7 @@ from trainingkit.trainer.balance.split_policy import (
     is_worthwhile,
     window_length,
 )
-from trainingkit.trainer.balance.torch_loader import prefetched_batches, with_unequal_batches
+from trainingkit.trainer.balance.torch_loader import UnevenBatchSampler, prefetched_batches, with_unequal_batches
 from trainingkit.upgrade.balance import upgrade_balance
 
 SPEEDS_KEY, SLACK_KEY, TOKENS_KEY = "deal_speeds", "deal_slack_s", "micro_batch_tokens"
@@ -69,7 +70,12 @@ LOADERS_DIFFER = (
     "same num_workers and prefetch_factor."
 )
 LOSS_COMMUNICATES = (
-    "Batches are not balanced by speed, because the loss function runs a collective, which may need equal shapes."
+    "Batches are split equally, because the loss function runs a collective. "
+    'If that accepts unequal shapes, pass {"balance": "auto"} in the settings of attach.'
+)
+BATCHES_DIFFER = (
+    "Faster ranks now get more samples. If the loss compares the samples of a batch, as a contrastive loss does, "
+    'pass {"balance": "off"} in the settings of attach.'
 )
 
 
@@ -93,6 +99,8 @@ class Dealer(Balancer):
     Args:
         by_length: Whether the run has a `GlobalLoader`. Otherwise samples are dealt by count.
         batch_growth, has_batch_norm: See `CountedBatches`.
+        is_unrequested: Whether a script's loop is balanced only by default. Its loss function may need equal batches,
+            so the loop must call `note_loss_call`.
         options: The other arguments of `Balancer`.
 
     Attributes:
@@ -110,11 +118,16 @@ class Dealer(Balancer):
         by_length: bool = True,
         batch_growth: Callable[[], float] | None = None,
         has_batch_norm: bool = False,
+        is_unrequested: bool = False,
         **options: Any,
     ) -> None:
         tracker = SpeedTracker(ranks, may_idle, rank) if is_adaptive_split(setting) else None
         super().__init__(setting, tracker, rank=rank, ranks=ranks, **options)
         self.by_length = by_length
+        self.is_unrequested = is_unrequested
+        self._loss_communicates: bool | None = None  # It is unknown until the loss function has returned.
+        self._has_announced_shares = False
+        self._persistent: tuple[object, tuple[Any, UnevenBatchSampler] | None] | None = None
         self._exchanges_limits = by_length or tracker is not None  # Fixed shares by count ignore the ranks' memory.
         self._batch_growth = batch_growth
         self._has_batch_norm = has_batch_norm
@@ -163,7 +176,13 @@ class Dealer(Balancer):
         """Whether a rank that runs out of memory can take fewer samples, and the loader can repeat the step."""
         if self._counted is None or self._tracker is None:
             return False
+        if self.is_unrequested and self._loss_communicates is not False:
+            return False  # The other ranks may be waiting for this one in a collective of the loss function.
         return isinstance(self._counted.loader, RewindableLoader)
+
+    def note_loss_call(self, *, has_communicated: bool) -> None:
+        """Record whether a call of a script's loss function has run a collective."""
+        self._loss_communicates = self._loss_communicates or has_communicated
 
     @property
     def limit(self) -> MicroBatchLimit | None:
@@ -238,6 +257,7 @@ class Dealer(Balancer):
         self.restart_s = previous.restart_s
         self.set_workload(previous.workload)
         self._has_new_members = True
+        self._has_announced_shares = previous._has_announced_shares
         self._tokens, self._own_longest = previous._tokens, previous._own_longest
 
     def wrap_loader(
@@ -331,7 +351,7 @@ class Dealer(Balancer):
         if self._tracker is None and self._manual_shares is None:
             return loader, None
         splittable = (loader, loader) if isinstance(loader, SplittableLoader) else None
-        splittable = splittable or with_unequal_batches(loader, self._ranks)
+        splittable = splittable or self._with_unequal_batches(loader)
         loaders_match = True
         if self._tracker is not None:
             # With unequal prefetching, a new split would start at a different batch on each rank.
@@ -339,11 +359,20 @@ class Dealer(Balancer):
             most, negated_least = max_over_ranks(group, [ahead, -ahead])
             loaders_match = most == -negated_least
         if splittable is None or not loaders_match:
-            self._warn_once(UNSUPPORTED_LOADER if loaders_match else LOADERS_DIFFER)
+            reason = UNSUPPORTED_LOADER if loaders_match else LOADERS_DIFFER
+            self._warn_once(Detail(reason) if self.is_unrequested else reason)
             self._counted = None
             return loader, None
         wrapped, sizes = splittable
         return wrapped, self._begin_counting(sizes, group)
+
+    def _with_unequal_batches(self, loader: object) -> tuple[Any, UnevenBatchSampler] | None:
+        """Return the result of `with_unequal_batches`. Persistent workers belong to it, so later epochs reuse it."""
+        if not getattr(loader, "persistent_workers", False):
+            return with_unequal_batches(loader, self._ranks)
+        if self._persistent is None or self._persistent[0] is not loader:
+            self._persistent = loader, with_unequal_batches(loader, self._ranks)
+        return self._persistent[1]
 
     def _begin_counting(self, sizes: SplittableLoader, group: dist.ProcessGroup | None) -> SplitChange | None:
         if self._counted is None or self._counted.global_batch != sizes.global_batch:
@@ -372,13 +401,16 @@ class Dealer(Balancer):
         left: int | None,
     ) -> SplitChange | None:
         fitting_size = 0.0 if self._counted is None else self._counted.measure_fitting_size()
-        own = RankReport(self._exchange_s, fitting_size, self.loss_communicates)
+        own = RankReport(self._exchange_s, fitting_size, bool(self._loss_communicates))
         self._exchange_s = 0.0
         timings, reports = self._exchange_timings(agreed, step, work, phases, own)
         if not any(timing.samples for timing in timings):
             return None  # This is the first step, or some turns are still to come.
         if any(report.loss_communicates for report in reports):
+            # A collective such as a contrastive loss's all-gather needs the same shapes on all ranks.
             self._warn_once(LOSS_COMMUNICATES)
+            self.speeds = (Speed(1.0),) * self._ranks
+            self._loader.deal_by(self.speeds, self._required, 0.0)
             return None
         if self._counted is not None:
             self._counted.set_fitting_sizes([report.fitting_size for report in reports])
@@ -394,6 +426,9 @@ class Dealer(Balancer):
             self._schedule_trials(tracker, timings)
             change = self._update_speeds(tracker, left) if is_due else None
         self._loader.deal_by(self.speeds, self._required | self._on_trial, self._slack_s)
+        if self.is_unrequested and not (self._is_equal or self._has_announced_shares):
+            self._has_announced_shares = True
+            self._notify("balance", BATCHES_DIFFER)
         self._conclude_step(is_equal=self._is_equal)
         return change
 

@@ -13,7 +13,7 @@ import copy
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
-from typing import Any
+from typing import Any, TypeGuard
 
 import torch
 from torch.utils.data import (
@@ -55,6 +55,11 @@ class UnevenBatchSampler:
         self._next_counts = tuple(self.counts)
         self._prefetched_counts: deque[tuple[int, ...]] = deque()
         self._delivered = 0
+
+    @property
+    def is_split_equally(self) -> bool:
+        """Whether the latest batch is the one that the ranks get without balancing."""
+        return tuple(self.counts) == self._split_equally(sum(self.counts))
 
     def deal(self, counts: Sequence[int]) -> None:
         """Set the per-rank sizes of all batches that have not been prefetched yet."""
@@ -177,6 +182,16 @@ def prefetched_batches(loader: object) -> int:
     return loader.num_workers * (loader.prefetch_factor or 0) if isinstance(loader, DataLoader) else 0
 
 
+def is_plain_loader(loader: object) -> TypeGuard[DataLoader[Any]]:
+    """Return whether this is a DataLoader or our copy of one, and not a script's own subclass."""
+    return type(loader) is DataLoader or type(loader).__bases__ == (_UnequalLoader, DataLoader)
+
+
+def is_rebalanced(loader: object) -> bool:
+    """Return whether the loader's latest batch depends on the ranks' speeds."""
+    return isinstance(loader, _UnequalLoader) and not loader.batch_sampler.is_split_equally
+
+
 def exact_length(loader: Any) -> int | None:
     """Return the batches in a pass, or None if a script's own class decides that, whose `len` may be an estimate."""
     kind = type(loader)
@@ -205,6 +220,7 @@ def with_unequal_batches(loader: object, ranks: int) -> tuple[Any, UnevenBatchSa
     uneven_loader = copy.copy(loader)
     uneven_loader.__dict__["batch_sampler"] = batches  # DataLoader forbids assigning this attribute.
     uneven_loader.__class__ = type(type(loader).__name__, (_UnequalLoader, type(loader)), {})
+    restart_workers(uneven_loader)  # Persistent workers of the original loader follow its sampler.
     return uneven_loader, batches
 
 
@@ -233,7 +249,6 @@ def with_global_batches(loader: object, ranks: int, global_batch: int) -> tuple[
     shares = GlobalBatchSampler(steps.sampler, global_batch, drop_last=steps.drop_last)
     steps.__dict__["batch_sampler"] = shares
     steps.collate_fn = partial(_collate_micro_batches, steps.collate_fn, steps.batch_size)
-    restart_workers(steps)  # Persistent workers of the original loader have its collate function.
     return steps, shares
 
 

@@ -236,7 +236,7 @@ class LossSource:
     def _forward(self, micro_batch: MicroBatch) -> torch.Tensor:
         clock = self._state.clock
         begin = clock.mark()
-        watched = self._watch_script_loss() if self._has_peers and self._state.driver.has_own_loop else NULL_CONTEXT
+        watched = self._watch_script_loss() if self._state.balance.is_unrequested else NULL_CONTEXT
         with watched, script_default_device(), self._state.compute.forward():
             loss = find_loss(micro_batch.loss_fn(self._sync.module, micro_batch.batch))
         clock.add(("forward",), begin, clock.mark())
@@ -253,8 +253,7 @@ class LossSource:
             if balance.splits_unequally:
                 error.add_note(UNEQUAL_BATCH)
             raise
-        if count_collectives(dist.group.WORLD) != collectives:
-            balance.loss_communicates = True
+        balance.note_loss_call(has_communicated=count_collectives(dist.group.WORLD) != collectives)
 
     def _find_weight(self, loss: torch.Tensor, micro_batch: MicroBatch) -> float:
         if micro_batch.weight is not None:

@@ -22,7 +22,7 @@ from trainingkit.core.stateful import Stateful
 from trainingkit.data.script_loaders import EpochSetter
 from trainingkit.recovery.jsonstate import decode_arrays, encode_arrays
 from trainingkit.trainer.balance.balancer import RewindableLoader
-from trainingkit.trainer.balance.torch_loader import exact_length
+from trainingkit.trainer.balance.torch_loader import exact_length, is_plain_loader, is_rebalanced
 from trainingkit.trainer.batch import batch_checksum
 from trainingkit.trainer.state.phases import PhaseClock
 from trainingkit.trainer.state.rng import (
@@ -295,17 +295,22 @@ class ResumableLoader:
             for batch in self._open():
                 self._batches += 1
                 if self._needs_checksum:
-                    self._checksum = batch_checksum(batch)
+                    self._checksum = self._repeatable_checksum(batch)
                 yield batch
         finally:
             self._generators.end_pass()
+
+    def _repeatable_checksum(self, batch: Any) -> int | None:
+        """Return the batch's checksum, or None if a resumed run may split that batch differently among the ranks."""
+        return None if is_rebalanced(self._loader) else batch_checksum(batch)
 
     def _open(self) -> Iterator[Any]:
         resume, self._resume = self._resume, None
         restarts_workers = self._epoch_setter.set_epoch(
             self._loader, self._pass, script_may_set=self._passes is not None
         )
-        if self._pass and not restarts_workers and has_unstarted_workers(self._loader):
+        lacks_workers = is_plain_loader(self._loader) and has_unstarted_workers(self._loader)
+        if self._pass and lacks_workers and not restarts_workers:
             self._start_workers()
         if isinstance(self._loader, Stateful):
             return self._open_stateful(self._loader, resume)
@@ -354,7 +359,7 @@ class ResumableLoader:
         set_random_state(current_rng_state)
         self._generators.resume_pass()
         if resume["batches"]:
-            self._check_order(resume.get("mark"), batch_checksum(batch), unknown)
+            self._check_order(resume.get("mark"), self._repeatable_checksum(batch), unknown)
         return iterator
 
     def _check_order(self, saved_checksum: int | None, checksum: int | None, unsaved: list[str]) -> None:
@@ -364,7 +369,7 @@ class ResumableLoader:
             reason = (
                 f"this snapshot does not hold the state of the loader's own random generator ({', '.join(unsaved)})"
             )
-        elif saved_checksum is not None and saved_checksum != checksum:
+        elif saved_checksum is not None and saved_checksum != checksum and not is_rebalanced(self._loader):
             reason = (
                 "the loader now yields a different batch at the saved position, so it is not reproducible or the "
                 "data have changed"
