@@ -37,7 +37,7 @@ def train_with_stop_request(folder: Path, stop_in: int | None = None, how: str =
 
 
 @pytest.mark.parametrize(
-    ("how", "by"), [("SIGTERM", "SIGTERM"), ("SIGUSR1", "SIGUSR1"), ("file", "the file stop")], ids=lambda value: value
+    ("how", "by"), [("SIGTERM", "SIGTERM"), ("SIGUSR1", "SIGUSR1"), ("file", "a stop request")], ids=lambda value: value
 )
 def test_stop_is_reported_and_the_next_start_resumes(
     tmp_path: Path, how: str, by: str, capsys: pytest.CaptureFixture[str]

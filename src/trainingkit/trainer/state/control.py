@@ -33,7 +33,7 @@ from trainingkit.trainer.loss import mean_loss
 STOP_SIGNALS = (signal.SIGTERM, signal.SIGINT, signal.SIGUSR1)
 STOP_FILE_POLL_S = 0.25
 """Seconds between checks for the stop file, which can be slow on a network file system."""
-STOP_FILE_REASON = "the file stop"
+STOP_FILE_REASON = "a stop request"
 LEAVE_REASON = "`trainingkit leave`"
 
 
