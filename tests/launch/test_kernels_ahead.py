@@ -13,9 +13,11 @@ import psutil
 import pytest
 
 from ranks import until
-from trainingkit.codec import parse
+from trainingkit.codec import Codec, parse, precompile
 from trainingkit.codec.loading import MOMENTS
 from trainingkit.codec.precompile import MODULE, NO_PRECOMPILE_VARIABLE, NUMBA, precompiling
+from trainingkit.core.files import cache_folder
+from trainingkit.core.folderlock import is_held
 from trainingkit.launch.hosts.kernels import list_kernels
 from trainingkit.sync.auto.levels import LEVELS, LOCAL_STEP_LEVELS, PLAIN
 from trainingkit.sync.codec_setting import parse_setting
@@ -66,6 +68,21 @@ def test_the_compiler_ends_with_the_run(empty_cache: Path) -> None:
     with precompiling(NUMBA, [BF16]):
         until(find_compilers, deadline_s=60, what="the compiler")
     assert not find_compilers()
+
+
+def test_the_compiler_holds_no_lock_at_idle_priority(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    held_locks = []
+
+    def count_locks(_codec: Codec) -> None:
+        held_locks.append(sum(map(is_held, cache_folder("kernels").glob("*.lock"))))
+
+    monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path))
+    monkeypatch.setattr(Codec, "warm", count_locks)
+    # Both would outlast the test in this process.
+    monkeypatch.setattr(precompile, "die_with_parent", lambda _signal: None)
+    monkeypatch.setattr(precompile, "_use_only_idle_time", lambda: None)
+    precompile.main(NUMBA, [BF16], ["all|int8"], str(tmp_path / "done"))
+    assert held_locks == [2, 0]  # At normal priority, it holds its own lock and the codec's.
 
 
 @pytest.mark.long

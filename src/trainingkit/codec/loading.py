@@ -88,12 +88,17 @@ def wait_for_precompiler() -> None:
 
 @contextlib.contextmanager
 def compiling(name: str, device: torch.device) -> Iterator[None]:
-    """Hold the lock of a codec or of `MOMENTS`, and mark it as compiled on success. Write errors are ignored."""
+    """Hold the lock of a codec or of `MOMENTS`, and mark it as compiled on success."""
     with compiler_lock(name):
         yield
-        with contextlib.suppress(OSError):
-            for marker in _markers([name], device):
-                marker.touch()
+        mark_compiled(name, device)
+
+
+def mark_compiled(name: str, device: torch.device) -> None:
+    """Record that the kernels of a codec or of `MOMENTS` are in the compiler's cache. Write errors are ignored."""
+    with contextlib.suppress(OSError):
+        for marker in _markers([name], device):
+            marker.touch()
 
 
 @contextlib.contextmanager

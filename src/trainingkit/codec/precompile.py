@@ -2,7 +2,7 @@
 
 A compilation during training would stop all hosts for as long as the slowest one needs. A thread would compete with the
 training loop for the GIL. This process uses no GPU memory, because it never runs a GPU kernel. A worker that needs a
-kernel sooner compiles it itself, or waits for this process if that has begun (`codec.loading`).
+kernel sooner compiles it itself, or waits for this process if that has begun it at normal priority (`codec.loading`).
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from trainingkit.cluster.rank import OWN_LAUNCH
 from trainingkit.cluster.worker_exit import die_with_parent
 from trainingkit.codec import size
 from trainingkit.codec.codec import Codec
-from trainingkit.codec.loading import CACHE_VARIABLES, MOMENTS, PRECOMPILER, compiler_lock, compiling, digest
+from trainingkit.codec.loading import CACHE_VARIABLES, MOMENTS, PRECOMPILER, compiler_lock, digest, mark_compiled
 from trainingkit.codec.spec import Spec, parse
 from trainingkit.core.files import cache_folder
 from trainingkit.core.logging import LOG
@@ -95,31 +95,32 @@ def _done_marker(compiler: str, names: Sequence[str]) -> Path:
 def compile_with_numba(name: str) -> None:
     """Compile the CPU kernels of a codec or of `MOMENTS` by running them once."""
     if name == MOMENTS:
-        with compiling(MOMENTS, CPU):
-            moments.warm(CPU)
-        return
-    codec = Codec(name, kernel=NUMBA)
-    with compiling(str(codec.spec), CPU):
-        codec.warm()
+        moments.warm(CPU)
+    else:
+        Codec(name, kernel=NUMBA).warm()
+    mark_compiled(_canonical_name(name), CPU)
 
 
 def compile_with_triton(name: str) -> None:
     """Compile the binaries that the self-check of a codec or of `MOMENTS` launches, after `compile_without_running`."""
     if name == MOMENTS:
-        with compiler_lock(MOMENTS):
-            moments.probe_moments(moments.TritonMoments, "cpu")
+        moments.probe_moments(moments.TritonMoments, "cpu")
         return
     spec = parse(name)
-    with compiler_lock(str(spec)):
-        _probe_with_triton(spec)
-        if size.is_low_rank(spec):
-            _probe_with_triton(size.factor_spec(spec))
+    _probe_with_triton(spec)
+    if size.is_low_rank(spec):
+        _probe_with_triton(size.factor_spec(spec))
 
 
 def _probe_with_triton(spec: Spec) -> None:
     plan = probed_plan(size.runs(spec, size.granule(spec))[0].plan)
     if TritonKernel.supports(plan):
         probe_codec(plan, TritonKernel, "cpu")
+
+
+def _canonical_name(name: str) -> str:
+    """Return the spelling with which workers lock and look up these kernels."""
+    return name if name == MOMENTS else str(parse(name))
 
 
 def _use_only_idle_time() -> None:
@@ -142,8 +143,10 @@ def main(compiler: str, first: Sequence[str], later: Sequence[str], marker: str)
             compile_without_running()
             compile_kernels = compile_with_triton
         for name in first:
-            compile_kernels(name)
+            with compiler_lock(_canonical_name(name)):
+                compile_kernels(name)
     _use_only_idle_time()
+    # A busy host now hardly runs this process, so it must hold no lock for which a worker would wait.
     for name in later:
         compile_kernels(name)
     Path(marker).touch()
