@@ -108,7 +108,7 @@ test-large: $(VENV)/.runtime
 
 # Run nine fine-tuning tools on two hosts against torchrun; needs root and an idle machine.
 test-tools: $(VENV)/.dev
-	@$(call unless_passed,PYTHONPATH=tests $(BIN)/python tests/tools/check_tools.py $(ARGS))
+	@PYTHONPATH=tests TOOLS_PASSED=$(PASSED) $(BIN)/python tests/tools/check_tools.py $(ARGS)
 
 durations: $(VENV)/.dev ## update tests/durations.txt from the latest run of each test target
 	@$(BIN)/python tests/durations.py $(DURATIONS) $(ARGS)

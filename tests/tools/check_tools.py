@@ -7,23 +7,28 @@ Each argument selects a TOOL, or one case as TOOL:CASE.
     survival   two workers per host, and a joiner that is killed and returns
 
 Environments, torchrun's results and all logs are kept in build/tools, or in the folder that TOOLS_CACHE names.
+If TOOLS_PASSED names a folder, each case that passes is recorded there, and is not repeated on the same source.
 """
 
 from __future__ import annotations
 
 import itertools
 import json
+import os
 import re
 import statistics
 import sys
 import tempfile
+import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
 import tool_environments as environments
-from tool_jobs import Job, JobFailed, create_models, digest_files, run_model_script
+from tool_jobs import HERE, Job, JobFailed, create_models, digest_files, run_model_script
 from tool_projects import ACCUMULATION, MICRO_BATCH, TOOLS, Tool
+
+from source_digest import source_digest
 
 STEP_S = 1.7
 """The padded time of a step on one host."""
@@ -209,13 +214,51 @@ def compare_losses(results: list[tuple[Tool, Result]]) -> None:
         limit = (1 + LOSS_TOLERANCE) * expected["trained"]
         result.require(own["trained"] <= limit, f"loss {own['trained']:.3f} (torchrun {expected['trained']:.3f})")
         result.require(own["untrained"] > limit, f"untrained {own['untrained']:.3f}")
+        result.output = None
+
+
+class PassedCases:
+    """The results that have no problems on this source and with this version of the check, in one file each.
+
+    Losses are scored at the end, so an interrupted check leaves records whose `output` is still to be scored.
+
+    Args:
+        folder: Where the records are kept, or "" to keep none.
+    """
+
+    def __init__(self, folder: str) -> None:
+        version = digest_files(sorted(HERE.rglob("*.py")))[:12]
+        self._folder = Path(folder, source_digest(), f"tools-{version}") if folder else None
+
+    def load(self, name: str) -> Result | None:
+        if self._folder is None or not (file := self._folder / name).exists():
+            return None
+        record = json.loads(file.read_text())
+        if record["output"] is None:
+            return Result(figures=record["figures"])
+        output = Path(record["output"])
+        if not output.exists() or output.stat().st_mtime > file.stat().st_mtime:  # Another run has replaced the job.
+            return None
+        return Result(output, record["figures"])
+
+    def update(self, name: str, result: Result) -> None:
+        if self._folder is None:
+            return
+        file = self._folder / name
+        if result.problems:
+            file.unlink(missing_ok=True)
+            return
+        self._folder.mkdir(parents=True, exist_ok=True)
+        staged = file.with_suffix(".new")
+        staged.write_text(json.dumps({"output": result.output, "figures": result.figures}, default=str))
+        staged.replace(file)
 
 
 def main(selection: list[str]) -> int:
     cases = {f"{tool.name}:{name}": (tool, check) for tool in TOOLS for name, check in list_cases(tool).items()}
     if unknown := set(selection) - {*cases, *(tool.name for tool in TOOLS)}:
         sys.exit(f"{__doc__}\nUnknown: {', '.join(sorted(unknown))}. The cases are {', '.join(cases)}.")
-    create_models()
+    passed = PassedCases(os.environ.get("TOOLS_PASSED", ""))
     results: dict[str, tuple[Tool, Result]] = {}
     skipped = 0
     for name, (tool, check) in cases.items():
@@ -225,11 +268,21 @@ def main(selection: list[str]) -> int:
             print(f"SKIPPED {name}: {tool.checkout.skip_reason}")
             skipped += 1
             continue
-        print(f"== {name}", flush=True)
-        results[name] = tool, run_case(tool, check)
+        if result := passed.load(name):
+            print(f"== {name} has run earlier on this source", flush=True)
+        else:
+            print(f"== {name}", flush=True)
+            began_s = time.monotonic()
+            create_models()
+            result = run_case(tool, check)
+            result.figures.append(f"took {time.monotonic() - began_s:.0f} s")
+            print(f"   {', '.join(result.problems + result.figures)}", flush=True)
+            passed.update(name, result)
+        results[name] = tool, result
     compare_losses(list(results.values()))
 
     for name, (_, result) in results.items():
+        passed.update(name, result)
         verdict = f"FAILED ({'; '.join(result.problems)})" if result.problems else "passed"
         print(f"{name}: {verdict}", *result.figures, sep=", ")
     failed = sum(bool(result.problems) for _, result in results.values())
