@@ -229,3 +229,11 @@ def test_job_without_a_step_says_so(tmp_path):
     done = launch(tmp_path, "tool.py")
 
     assert done.code == 0 and "No worker took an optimizer step" in done.stdout
+
+
+def test_following_imports_shows_no_syntax_warning(tmp_path, monkeypatch, recwarn):
+    monkeypatch.chdir(tmp_path)
+    write(tmp_path, {"train.py": "import patterns\n", "patterns.py": r"BRACKET = '\('"})
+    files, _ = find_code(find_program(["train.py"], tmp_path))
+    assert [file.name for file in files] == ["train.py", "patterns.py"]
+    assert not recwarn

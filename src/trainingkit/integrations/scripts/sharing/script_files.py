@@ -12,6 +12,7 @@ import json
 import os
 import re
 import sys
+import warnings
 from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from pathlib import Path
 
@@ -48,7 +49,7 @@ def find_code(program: Program) -> tuple[list[Path], list[str]]:
         files = [program.path.resolve()]
     for file in files:  # The list grows, so the imported modules are searched too.
         with contextlib.suppress(SyntaxError, ValueError):  # Python reports it when the script runs
-            for level, parts, is_required in _find_imports(ast.parse(file.read_bytes())):
+            for level, parts, is_required in _find_imports(_parse_module(file)):
                 root = file.parents[min(level, len(file.parents)) - 1] if level else top
                 local = [path for path in _module_files(root, parts) if path.is_relative_to(top)]
                 files += [path for path in local if path not in files]
@@ -176,13 +177,17 @@ def _find_named_paths(word: str, program: Program, folder: Path) -> list[Path]:
     return [each.relative_to(folder) for each in files if each.is_relative_to(folder)]
 
 
+def _parse_module(path: Path) -> ast.Module:
+    # Python shows these warnings itself when the script imports the module.
+    with warnings.catch_warnings(action="ignore", category=SyntaxWarning):
+        return ast.parse(path.read_bytes())
+
+
 def _read_strings(path: Path) -> list[str]:
     """Return the string literals of a module, or the words of a configuration file."""
     with contextlib.suppress(OSError, SyntaxError, ValueError):
         if path.suffix == ".py":
-            constants = (
-                node.value for node in ast.walk(ast.parse(path.read_bytes())) if isinstance(node, ast.Constant)
-            )
+            constants = (node.value for node in ast.walk(_parse_module(path)) if isinstance(node, ast.Constant))
             return [each for each in constants if isinstance(each, str)]
         if path.suffix in CONFIG_SUFFIXES and path.is_file() and path.stat().st_size <= MAX_CONFIG_BYTES:
             values = re.sub(r"""(?m)#.*|^\s*["']?\w+["']?\s*[:=]""", "", path.read_text(encoding="utf-8"))
