@@ -12,6 +12,12 @@ from typing import Any
 RUN_EPOCH = "_run_epoch"
 """The method that is replaced. It receives everything by keyword."""
 LOOP_METHODS = ("_inner_training_loop", RUN_EPOCH, "_clip_grad_norm")
+CONDITIONAL_OVERRIDES = {
+    ("axolotl.core.trainers.base", RUN_EPOCH): "balance_labels",
+    # It also acts under FSDP and expert parallelism, which need a distributed mode of Accelerate. That is refused.
+    ("axolotl.core.trainers.mixins.distributed_parallel", "_clip_grad_norm"): "parallelism_config",
+}
+"""Overrides of `LOOP_METHODS`, by module and name, that only call `super()` unless this training argument is set."""
 SAVE_CHECKPOINT, PUSH_CHECKPOINT = "_save_checkpoint", "_push_from_checkpoint"
 GET_LEARNING_RATE = "_get_learning_rate"
 PREPARE_INPUTS, GENERATE, SCORE = "_prepare_inputs", "_generate_single_turn", "_calculate_rewards"

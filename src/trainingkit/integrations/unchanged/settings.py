@@ -93,8 +93,6 @@ def check_arguments(args: Any) -> None:
 
 def check_trainer(trainer: Any, *, is_shared: bool) -> None:
     """Raise ConfigError if this trainer would not give the result of its plain run."""
-    import transformers
-
     check_arguments(trainer.args)
     check_private_names(trainer)
     kind = type(trainer)
@@ -102,8 +100,7 @@ def check_trainer(trainer: Any, *, is_shared: bool) -> None:
     if backend != "NO":
         raise refusal(f"Accelerate's {backend} mode", "Remove the variables or the code that select it.")
     for name in private.LOOP_METHODS:
-        if getattr(kind, name) is not getattr(transformers.Trainer, name):
-            raise refusal(f"{kind.__name__}, which overrides `{name}`,", "Override `training_step` instead.")
+        _check_loop_method(trainer, name)
     if any(type(each).__module__.startswith("trainingkit.") for each in trainer.callback_handler.callbacks):
         raise refusal("The callback `Compress`", "Remove it, since this command compresses gradients itself.")
     if hasattr(trainer, private.ROLLOUTS) and not is_online(trainer):
@@ -112,6 +109,23 @@ def check_trainer(trainer: Any, *, is_shared: bool) -> None:
         for name in SINGLE_WORKER_FEATURES:
             if getattr(trainer, name, None):
                 raise refusal(f"Generation with `{name}`", "Remove that argument.", is_shared=True)
+
+
+def _check_loop_method(trainer: Any, name: str) -> None:
+    """Raise ConfigError if a subclass changes this part of the loop, which is replaced."""
+    import transformers
+
+    kind = type(trainer)
+    for owner in kind.__mro__:
+        if name not in vars(owner):
+            continue
+        if vars(owner)[name] is getattr(transformers.Trainer, name):
+            return
+        argument = private.CONDITIONAL_OVERRIDES.get((owner.__module__, name))
+        if argument is None:
+            raise refusal(f"{kind.__name__}, which overrides `{name}`,", "Override `training_step` instead.")
+        if getattr(trainer.args, argument, None):
+            raise refusal(f"`{argument}`", "Remove that setting, or use `trainingkit launch`.")
 
 
 def kit_config(trainer: Any, call_number: int) -> KitConfig:
