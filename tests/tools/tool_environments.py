@@ -30,11 +30,13 @@ CUDA_PACKAGES = ("xformers", "fla-core", "flash-linear-attention")
 SERVICE_PACKAGES = ("gradio", "trackio", "modal", "s3fs", "gcsfs", "adlfs", "ocifs", "oss2", "lm-eval", "openenv-core")
 TORCHVISION = "torchvision==0.29.2"
 TORCHAUDIO = "torchaudio==2.11.1"
+TRANSFORMERS = "transformers==5.23.0"
+"""The first release whose argument parser accepts a dataclass field without metadata on Python 3.15."""
 
 
 @dataclass(frozen=True)
 class Adaptation:
-    """A replacement in a file that assumes CUDA or a full-size model. It applies to every launcher alike."""
+    """A replacement in a file that assumes CUDA, an older PyTorch or a full-size model, for every launcher alike."""
 
     path: str
     pattern: str
@@ -121,11 +123,18 @@ FACTORY = Environment(
     "llamafactory", ("llamafactory==0.9.5", TORCHVISION, TORCHAUDIO), overrides=("av", "datasets==4.4.0")
 )
 # ms-swift admits datasets 4.0, but crashes with it.
-SWIFT = Environment("swift", ("ms-swift==4.6.0", "datasets==4.8.4", TORCHVISION))
+SWIFT = Environment(
+    "swift",
+    ("ms-swift==4.6.0", "datasets==4.8.4", TORCHVISION),
+    overrides=(TRANSFORMERS,),
+    # PyTorch 2.16 no longer has this decorator, and ms-swift imports the module at every start.
+    adaptations=(Adaptation("swift/sequence_parallel/zigzag_ring_attn.py", r"@torch\.jit\.script\n", ""),),
+)
 AXOLOTL = Environment(
     "axolotl",
     ("axolotl==0.21.0", TORCHVISION),
-    overrides=("pydantic>=2.14", "typing-extensions", "pyyaml", "zstandard"),
+    # With an older datasets, its process pools fail to start on Python 3.15.
+    overrides=(TRANSFORMERS, "datasets==5.3.0", "pydantic>=2.14", "typing-extensions", "pyyaml", "zstandard"),
     adaptations=(
         Adaptation(
             "axolotl/utils/config/__init__.py", r'\{"": int\(os.environ.get\("LOCAL_RANK", 0\)\)\}', '{"": "cpu"}'

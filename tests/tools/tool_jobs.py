@@ -35,6 +35,7 @@ VARIABLES = {
     "OMP_NUM_THREADS": "1",
     "TOKENIZERS_PARALLELISM": "false",
     "MPLCONFIGDIR": str(CACHE / "matplotlib"),
+    "DISABLE_VERSION_CHECK": "1",  # LLaMA-Factory rejects every version of datasets that runs on this Python.
     # No tool waits for a server that it cannot reach.
     "HF_HUB_OFFLINE": "1",
     "USE_HF": "1",
