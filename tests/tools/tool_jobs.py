@@ -161,9 +161,11 @@ class Job:
                 raise JobFailed(f"The job has ended or timed out without {subject}")
             time.sleep(POLL_S)
 
-    def wait(self) -> list[int]:
-        """Return the exit codes of the hosts."""
+    def wait(self, *, until_failure: bool = False) -> list[int | None]:
+        """Return the exit codes of the hosts. With `until_failure`, those of hosts that still run are None."""
         while None in (codes := [process.poll() for process in self._processes.values()]):
+            if until_failure and any(codes):
+                break
             if self.elapsed_s > DEADLINE_S:
                 raise JobFailed(f"The job has timed out with the exit codes {codes}")
             time.sleep(POLL_S)
@@ -171,7 +173,7 @@ class Job:
 
     def finish(self) -> Path:
         """Wait until all hosts have succeeded, and return the first host's trained weights."""
-        codes = self.wait()
+        codes = self.wait(until_failure=True)  # A joiner would keep trying to reach a failed first host.
         if any(codes):
             raise JobFailed(f"The hosts have exited with {codes}")
         return self.find_output()
