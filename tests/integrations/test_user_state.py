@@ -76,6 +76,13 @@ def test_constants_are_not_stored():
     assert not state.side_effect
 
 
+def test_hooks_are_a_side_effect_unless_their_function_is_known_to_be_harmless(monkeypatch):
+    source = "def install(layer): layer.register_forward_hook(print)\ndef loss(): install(torch.nn.ReLU())"
+    assert load(source)[1].side_effect == "registers hooks"
+    monkeypatch.setattr(user_state, "HARMLESS_FUNCTIONS", {("__main__", "install")})
+    assert not load(source)[1].side_effect
+
+
 def test_a_variable_that_is_too_large_is_named(monkeypatch):
     monkeypatch.setattr(user_state, "MAX_COPIED_BYTES", 4)
     monkeypatch.setattr(user_state, "MAX_SHARED_BYTES", 4)

@@ -58,6 +58,11 @@ WEIGHT_NAMES = frozenset(("data", "parameters", "named_parameters", "state_dict"
 IN_PLACE_NAMES = frozenset(("add_", "sub_", "mul_", "div_", "copy_", "lerp_", "clamp_", "zero_", "load_state_dict"))
 HOOK_NAMES = frozenset(("register_forward_hook", "register_forward_pre_hook", "register_full_backward_hook"))
 OUTPUT_NAMES = frozenset(("open", "write_text", "writerow", "add_scalar", "wandb", "mlflow"))
+HARMLESS_FUNCTIONS = frozenset(
+    # Every pass of Axolotl calls it. Its hooks only tell activation offloading which tensors are weights.
+    {("axolotl.core.trainers.mixins.activation_checkpointing", "_install_live_fsdp_parameter_storage_hooks")}
+)
+"""Functions of tools, by module and name, that are not searched, because they cannot affect the loss."""
 
 _MISSING: Any = object()
 _CONTAINERS = list, tuple, dict, set, deque
@@ -429,6 +434,8 @@ class _VariableSearch:
         """Add a function's variables, and return the user code inside it if it is a library's decorator."""
         if not self._is_followed(package_of(function)):
             return find_user_callables(getattr(function, "__wrapped__", None))
+        if (function.__module__, function.__qualname__) in HARMLESS_FUNCTIONS:
+            return []
         self.followed_packages.add(package_of(function))
         names = _read_names(function.__code__)
         self.names |= names.used
