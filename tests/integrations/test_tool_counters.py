@@ -45,6 +45,8 @@ USES = {
     "schedule": "loss = loss / (self.state.tokens if self.state.global_step >= 100 else 1)",
     "buffer": "model.seen = model.seen + 1",
     "queue": "self.queue.append(1); loss = loss * (2 if len(self.queue) > 100 else 1)",
+    "tuple as queue": "self.last = (*getattr(self, 'last', ()), 1); loss = loss * (2 if len(self.last) > 100 else 1)",
+    "tuple set once": "self.start = getattr(self, 'start', (0, 0)); loss = loss * (2 if self.start[1] > 100 else 1)",
 }
 
 
@@ -96,6 +98,11 @@ def test_counters_are_accepted_and_other_changes_are_still_found(load):
     assert list(state.state_dict()) == ["trainer/state/tokens"] and not state.unshared
     trainer.weight = 2.0
     assert state.find_changes() == ["trainer/weight"]
+
+
+def test_integers_that_only_the_first_pass_sets_are_counters(load):
+    script_pass, samples = load("self.start = getattr(self, 'start', (0, 0)); self.counted_state = self.state")
+    assert {"trainer/start", "trainer/counted_state"} <= set(find_counters(script_pass, samples))
 
 
 @pytest.mark.parametrize("use", USES.values(), ids=USES)

@@ -58,12 +58,12 @@ def _are_counters(script_pass: ScriptPass, samples: Samples, paths: Sequence[str
     if any(id(variable.owner) in buffer_tables for variable in variables):
         return False
     try:
-        count = len(list(_find_entries(variables)))
+        earlier_values = [entry.read() for entry in _find_entries(variables)]
         repeated = _run(script_pass, samples)
         entries = [(entry, entry.read()) for entry in _find_entries(variables)]
-        # A collection may be a queue that is only read once it is full.
-        has_collection = any(isinstance(value, list | tuple | set | deque | np.ndarray) for _, value in entries)
-        if has_collection or len(entries) != count:
+        if len(entries) != len(earlier_values):
+            return False
+        if any(_may_be_queue(value, earlier) for (_, value), earlier in zip(entries, earlier_values, strict=True)):
             return False
         expected_at_end = _run_as_last_step(script_pass, samples)
         for entry, value in entries:
@@ -71,12 +71,22 @@ def _are_counters(script_pass: ScriptPass, samples: Samples, paths: Sequence[str
                 entry.write(not value)
             elif isinstance(value, int | float | np.number | Tensor):
                 entry.write(value + LARGE)
+            elif isinstance(value, tuple):
+                entry.write(tuple(number + LARGE for number in value))
         distorted = _run(script_pass, samples)
         distorted_at_end = _run_as_last_step(script_pass, samples)
     finally:
         state.restore()
     pairs = [(repeated, expected), (distorted, expected), (distorted_at_end, expected_at_end)]
     return all(_is_same(script_pass, result, reference) for result, reference in pairs)
+
+
+def _may_be_queue(value: object, earlier: object) -> bool:
+    """Return whether a value may be a queue that is only read once it is full. `earlier` is from before a pass."""
+    # Integers that only the first pass has set, such as the counts at which a tool has resumed, do not fill up.
+    if type(value) is tuple and value is earlier and all(type(number) is int for number in value):
+        return False
+    return isinstance(value, list | tuple | set | deque | np.ndarray)
 
 
 def _find_entries(variables: Sequence[Variable]) -> Iterator[Variable]:
