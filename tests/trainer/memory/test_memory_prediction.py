@@ -113,8 +113,7 @@ def test_model_parallelism_reduces_predicted_parameter_and_activation_memory(
 ) -> None:
     whole = predict_on_cpu(load_small_recipe(words)).phases["step"]
     part = predict_on_cpu(load_small_recipe(words, f"parallel.{axis}=2", "parallel.micro_batches=4"), ranks=2)
-    unsplit = 4 * 256 * 64 if axis == "tensor" else 0  # the embedding
-    assert part.parts[PARAMETERS] == pytest.approx((whole[PARAMETERS] + unsplit) / 2, rel=0.01)
+    assert part.parts[PARAMETERS] == pytest.approx(whole[PARAMETERS] / 2, rel=0.01)
     assert part.parts[STATES] == pytest.approx(2 * part.parts[PARAMETERS], rel=0.01)
     assert low < part.phases["step"][ACTIVATIONS] / whole[ACTIVATIONS] < high
 
