@@ -8,6 +8,10 @@ SEEDS = 200
 KNOWN_FAULTS = {
     "restored_weights": Traits(habits={"restore_at_end": 1}),
     "checkpoint_of_an_evaluation": Traits(codec=SPARSE, evaluation="library"),
+    "evaluation_of_a_loaded_average": Traits(codec=SPARSE, evaluation="library", habits={"evaluate_average": 14}),
+    "save_before_an_evaluation_that_would_merge": Traits(
+        algorithm="sgd", accumulation=2, evaluation="library", saves_first=True, habits={"reset_row": 17}
+    ),
     "master_weights": Traits(algorithm="master"),
     "master_weights_and_a_named_codec": Traits(codec=SPARSE, algorithm="master"),
     "separate_classes": Traits(split="classes"),

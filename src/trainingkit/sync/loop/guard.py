@@ -325,6 +325,10 @@ class LoopGuard:
                 self.latest.decide(self.local, is_used=self.latest.is_used(self.local))
             shown = self.parameters if names is None else {name: self.parameters[name] for name in names}
             progress = self.find_progress() if shown else {}
+            if progress and self.is_lent and names is None:
+                # User code may have loaded other weights in order to evaluate them, such as a moving average.
+                written = self.find_written()
+                shown = {name: parameter for name, parameter in shown.items() if name not in written}
             if progress or not self.is_lent:
                 undo.callback(self._end_loan, self._start_loan(shown, progress))
             with self._pinned():

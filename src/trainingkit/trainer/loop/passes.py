@@ -148,7 +148,8 @@ def compute_eval_metrics(
     budget_phase = loop.budget.phase(EVALUATION) if loop.budget else contextlib.nullcontext()
     runtime.weights.ignore_calls()
     if not alone:
-        loop.merge_new_steps()
+        if not runtime.weights.has_shown_latest():  # The evaluation must match what user code has just saved.
+            loop.merge_new_steps()
         runtime.weights.before_evaluation()
     with budget_phase, runtime.sync.global_weights():
         if not alone:

@@ -219,6 +219,14 @@ class GuardDriver:
         with cpu_default_device(), detect_lost_peers():
             return local is not None and max_over_ranks(self._group, [local.has_surged])[0] > 0
 
+    def has_shown_latest(self) -> bool:
+        """Return whether user code on any rank has evaluated or saved unmerged steps now. All ranks call it."""
+        guard = self.guard
+        if guard is None or guard.latest is None or guard.local is None or not self.may_skip_merge:
+            return False
+        with cpu_default_device(), detect_lost_peers():
+            return max_over_ranks(self._group, [guard.latest.is_used(guard.local)])[0] > 0
+
     def before_evaluation(self) -> None:
         """Choose the latest weights if user code has saved them, or a surge is unmerged. All ranks call it."""
         guard = self.guard
