@@ -28,10 +28,10 @@ RECIPE_FLOORS = {"transformers": "4.57", "huggingface-hub": "0.34", "peft": "0.1
 _REQUIREMENT = re.compile(r"(?P<name>[\w.-]+)>=(?P<floor>[\d.]+)(,[^;]+)?(?P<marker>;.*)?")
 
 
-def user_requirements() -> list[str]:
-    """Return the project's dependencies and those of every extra except the tools in `dev`."""
+def user_requirements(*, with_extras: bool = True) -> list[str]:
+    """Return the project's dependencies, followed by those of every extra except the tools in `dev`."""
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
-    extras = [entries for name, entries in project["optional-dependencies"].items() if name != "dev"]
+    extras = [entries for name, entries in project["optional-dependencies"].items() if with_extras and name != "dev"]
     declared = [entry for entries in [project["dependencies"], *extras] for entry in entries]
     return [f"{entry}>={RECIPE_FLOORS[entry]}" if entry in RECIPE_FLOORS else entry for entry in declared]
 
@@ -49,7 +49,8 @@ def install_oldest_stack(folder: Path, pip_args: list[str]) -> int:
     venv.create(folder, clear=(folder / "pyvenv.cfg").exists(), symlinks=True)
     source = Path(sysconfig.get_path("purelib"))
     target = folder / source.relative_to(sys.prefix)
-    floors = [pin for pin in map(pin_to_floor, user_requirements()) if pin.partition("==")[0] in STACK]
+    requirements = user_requirements(with_extras=False)  # An extra may raise a floor.
+    floors = [pin for pin in map(pin_to_floor, requirements) if pin.partition("==")[0] in STACK]
     options = ["--quiet", "--disable-pip-version-check", "--no-deps", "--no-compile", "--target", str(target)]
     if code := subprocess.call([sys.executable, "-m", "pip", "install", *options, *pip_args, *floors, *CONTEMPORARIES]):
         return code
