@@ -73,7 +73,8 @@ def _check_recomputation(case: Case, records: list[Record], degraded: set[F]) ->
     fits_budget = case.recompute == "budget" and "pipeline" in case.axes and case.family != "vision"
     keeps_activations = case.recompute == "no_recompute" or fits_budget
     # The router's loss splits a compiled block into pieces, which are checkpointed in full.
-    is_in_pieces = (case.entry, case.family, case.compile) == ("recipe", "moe", "compiled")
+    has_router_loss = (case.entry, case.family) == ("recipe", "moe") and case.adapter != "lora"
+    is_in_pieces = has_router_loss and case.compile == "compiled"
     is_selective = case.recompute == "selective" and F.SELECTIVE not in degraded and not is_in_pieces
     keeps_attention = keeps_activations or is_selective
     for name, kept in (("activation", keeps_activations), ("attention", keeps_attention)):

@@ -50,7 +50,7 @@ class ShardPrecision:
 
 
 def choose_shard_precision(
-    model: nn.Module, weights: str | None, computes: Collection[str], *, may_round: bool
+    model: nn.Module, weights: str | None, computes: Collection[str], *, may_round: bool, on_gpu: bool
 ) -> ShardPrecision:
     """Return the dtypes in which FSDP handles a model.
 
@@ -64,6 +64,9 @@ def choose_shard_precision(
         return ShardPrecision(dtype, dtype, replicates_vectors=True)
     if has_half_precision_base(model) and "fp32" in computes:
         return ShardPrecision(torch.float32, torch.float32)
+    # On a CPU, autocast leaves these norms alone, and they reject bf16 weights for an fp32 residual stream.
+    if not on_gpu and any(isinstance(module, nn.LayerNorm | nn.GroupNorm) for module in model.modules()):
+        return ShardPrecision()
     if may_round and weights != "fp32" and set(computes) == {"bf16"} and _accepts_bf16_parameters(model):
         return ShardPrecision(blocks=torch.bfloat16)
     return ShardPrecision()

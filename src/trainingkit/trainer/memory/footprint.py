@@ -221,7 +221,7 @@ class _FootprintCounter:
         model, section = self._model, self._recipe.precision
         compute = predicted_compute(self._recipe, on_gpu=self._on_gpu, model=model)
         may_round = section.compute in ("bf16", "auto")
-        precision = choose_shard_precision(model, section.weights, [compute], may_round=may_round)
+        precision = choose_shard_precision(model, section.weights, [compute], may_round=may_round, on_gpu=self._on_gpu)
         shards = self._share.degrees.weight_shards
         sizes = {p: self._share.elements[name] * shards for name, p in self._parameters.items()}
         blocks = [set(block.parameters()) & sizes.keys() for block in model_blocks(model, outline_model(model))]

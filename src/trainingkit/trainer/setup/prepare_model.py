@@ -415,7 +415,8 @@ def _shard_precision(model: nn.Module, config: KitConfig, session: Session) -> S
     assert session.control_group is not None
     computes = all_gather_json(session.compute, session.control_group)
     may_round = config.precision.compute in ("bf16", "auto")
-    return choose_shard_precision(model, config.precision.weights, computes, may_round=may_round)
+    on_gpu = is_gpu(session.device)
+    return choose_shard_precision(model, config.precision.weights, computes, may_round=may_round, on_gpu=on_gpu)
 
 
 def _as_single_chunk(model: nn.Module) -> Chunk:
