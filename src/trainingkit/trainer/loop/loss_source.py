@@ -221,7 +221,8 @@ class LossSource:
         if is_idle:
             totals.denominators.append(0.0)
             return self._nan_loss()
-        loss = self.out_of_memory.run(self._forward, micro_batch)
+        forward = self._forward_watched if self._state.balance.is_unrequested else self._forward
+        loss = self.out_of_memory.run(forward, micro_batch)
         if loss is None:
             if self._can_repeat:
                 raise StartOver
@@ -236,24 +237,23 @@ class LossSource:
     def _forward(self, micro_batch: MicroBatch) -> torch.Tensor:
         clock = self._state.clock
         begin = clock.mark()
-        watched = self._watch_script_loss() if self._state.balance.is_unrequested else NULL_CONTEXT
-        with watched, script_default_device(), self._state.compute.forward():
+        with script_default_device(), self._state.compute.forward():
             loss = find_loss(micro_batch.loss_fn(self._sync.module, micro_batch.batch))
         clock.add(("forward",), begin, clock.mark())
         return loss
 
-    @contextlib.contextmanager
-    def _watch_script_loss(self) -> Iterator[None]:
-        """Notice a loss function that needs equal batches, because it communicates or fails on another size."""
+    def _forward_watched(self, micro_batch: MicroBatch) -> torch.Tensor:
+        """Run a script's loss function, and notice if it communicates or fails on another batch size."""
         balance = self._state.balance
         collectives = count_collectives(dist.group.WORLD)
         try:
-            yield
+            loss = self._forward(micro_batch)
         except Exception as error:
             if balance.splits_unequally:
                 error.add_note(UNEQUAL_BATCH)
             raise
         balance.note_loss_call(has_communicated=count_collectives(dist.group.WORLD) != collectives)
+        return loss
 
     def _find_weight(self, loss: torch.Tensor, micro_batch: MicroBatch) -> float:
         if micro_batch.weight is not None:
