@@ -21,7 +21,7 @@ from torch.distributed.tensor import DTensor
 
 from trainingkit.cluster.messages import all_gather_json, broadcast_bytes, broadcast_json
 from trainingkit.compat.parallel import adopt_replaced_shards, dtensor_like
-from trainingkit.compat.tensors import local_tensor, tree_flatten, tree_unflatten
+from trainingkit.compat.tensors import local_tensor, tree_flatten, tree_map_only, tree_unflatten
 from trainingkit.compat.transformers import has_strict_fp32_modules
 from trainingkit.models.deferred import DeferredTensor, load_copy, materialize, replace_data
 from trainingkit.parallel.mesh import Mesh
@@ -89,6 +89,7 @@ def apply_fsdp(chunk: Chunk, experts: Iterable[str], mesh: Mesh, precision: Shar
         sharded_embedding = _shard_and_load(embedding, mesh.axis("shard"), mp_policy=policy)
         sharded_embedding.set_unshard_in_backward(False)  # Its backward needs no weight.
         _shard_and_load(head, mesh.axis("shard"), mp_policy=policy, reshard_after_forward=False)
+        chunk.root.register_forward_hook(_copy_layer_outputs)
     root = _shard_and_load(
         chunk.root, mesh.axis("shard"), mp_policy=_mp_policy(precision.rest), ignored_params=replicated
     )
@@ -184,6 +185,19 @@ def _copy_output(_block: nn.Module, _args: Any, output: Any) -> Any:
             leaves[index] = leaf.clone()
             return tree_unflatten(leaves, structure)
     return output
+
+
+def _copy_layer_outputs(_model: nn.Module, _args: Any, output: Any) -> None:
+    """Clone the per-layer tensors in a transformers model's output, such as its routers' logits.
+
+    FSDP prefetches the last block whenever a gradient reaches any output. For a tensor of an earlier block, that would
+    gather it once more. A rank with a packed batch returns copies anyway, so the ranks' collectives would differ.
+    """
+    if not isinstance(output, dict):
+        return
+    for name, layers in list(output.items()):
+        if isinstance(layers, tuple | list):
+            output[name] = tree_map_only(torch.Tensor, torch.clone, layers)
 
 
 def repeat_last_batch(batches: Iterable[Any], group: dist.ProcessGroup) -> Iterator[tuple[Any, bool]]:
