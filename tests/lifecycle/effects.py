@@ -72,9 +72,9 @@ def _check_recomputation(case: Case, records: list[Record], degraded: set[F]) ->
     # Stages estimate the activations of text, so under an ample budget they need no checkpointed steps to measure them.
     fits_budget = case.recompute == "budget" and "pipeline" in case.axes and case.family != "vision"
     keeps_activations = case.recompute == "no_recompute" or fits_budget
-    # The router's loss splits a compiled block into pieces, which are checkpointed in full.
+    # The router's loss or the experts' exchange splits a compiled block into pieces, which are checkpointed in full.
     has_router_loss = (case.entry, case.family) == ("recipe", "moe") and case.adapter != "lora"
-    is_in_pieces = has_router_loss and case.compile == "compiled"
+    is_in_pieces = case.compile == "compiled" and (has_router_loss or "expert" in case.axes)
     is_selective = case.recompute == "selective" and F.SELECTIVE not in degraded and not is_in_pieces
     keeps_attention = keeps_activations or is_selective
     for name, kept in (("activation", keeps_activations), ("attention", keeps_attention)):

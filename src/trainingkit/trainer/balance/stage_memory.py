@@ -169,11 +169,9 @@ class LengthCheckpointedBlock(CheckpointedBlock):
         super().__init__(module)
         self.max_tokens = max_tokens
 
-    def __call__(self, forward: Forward, /, *args: Any, **kwargs: Any) -> Any:
-        """Run `forward`, whose first argument is the hidden state."""
-        if args[0].shape[:-1].numel() > self.max_tokens:
-            return super().__call__(forward, *args, **kwargs)
-        return forward(*args, **kwargs)
+    def choose_mode(self, forward: Forward, args: tuple[Any, ...], kwargs: dict[str, Any]) -> str:
+        """Return "full" for a long micro-batch. The first argument is the hidden state."""
+        return "full" if args[0].shape[:-1].numel() > self.max_tokens else "none"
 
 
 def checkpoint_by_length(model: nn.Module, blocks: Sequence[nn.Module], limits: Sequence[int]) -> None:
