@@ -265,10 +265,11 @@ def encode_row(
     inside = lane < width
     y = tl.load(x + row * width + lane, mask=inside, other=0.0)
     # Masks take the place of branches, with which the compiler spills registers on some GPUs.
-    old = tl.load(residual + row * width + lane, mask=inside & (has_old != 0), other=0.0)
+    # Triton's interpreter would turn `mask & scalar` into integers.
+    old = tl.load(residual + row * width + lane, mask=tl.where(has_old != 0, inside, False), other=0.0)
     y = tl.where(has_old != 0, y + old, y)  # Adding zero would change the sign of -0.
     # Storing before the selection saves registers. The chosen lanes are overwritten after the barrier.
-    tl.store(new_residual + row * width + lane, y, mask=inside & (has_new != 0))
+    tl.store(new_residual + row * width + lane, y, mask=tl.where(has_new != 0, inside, False))
     magnitude = tl.minimum(magnitude_of(y), INFINITE)
     tl.store(flag, 1, mask=tl.max(magnitude, axis=0) >= INFINITE)
     chosen, slot = select_largest(tl.where(inside, magnitude, -1), keep)
@@ -280,7 +281,7 @@ def encode_row(
     selected = tl.load(values + row * keep + position, mask=valid, other=0.0)
     sent = FORMAT(selected, place + index_bytes + number * block_bytes, length, BITS)
     home = tl.load(indices + row * keep + position, mask=valid, other=0)
-    tl.store(new_residual + row * width + home, selected - sent, mask=valid & (has_new != 0))
+    tl.store(new_residual + row * width + home, selected - sent, mask=tl.where(has_new != 0, valid, False))
     slots = tl.arange(0, SLOTS)
     index = tl.load(indices + row * keep + slots, mask=slots < keep, other=0)
     PACK(index, slots, keep, place, marks + row * FLAGS, index_bytes, INDEX_BITS, FLAGS)
