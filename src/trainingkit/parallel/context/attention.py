@@ -6,7 +6,6 @@ proportional to its own tokens, however many ranks there are.
 
 from __future__ import annotations
 
-import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
@@ -100,7 +99,9 @@ def register_context_attention(base: str, head_groups: int) -> str:
 
 def queries_per_key(ratio: int, heads: int, head_groups: int) -> int:
     """Return how many query heads can still share a key-value head, out of `ratio`, if no group may need another's."""
-    return math.gcd(ratio, heads // head_groups)
+    group_heads = heads // head_groups
+    # Dynamo cannot trace `math.gcd`.
+    return max(count for count in range(1, ratio + 1) if ratio % count == 0 and group_heads % count == 0)
 
 
 def _attend(
