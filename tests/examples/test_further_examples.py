@@ -74,8 +74,9 @@ def test_attach_guide_evaluates_and_averages_alike_on_all_ranks(tmp_path: Path) 
     page, section = "docs/guides/own-loop.md", "Attach to your loop"
     script = read_code_blocks(page, "python", section)[0]
     # Unequal shares make the ranks run the loop's body unequally often.
-    assert '"balance": "auto"' in script
-    (tmp_path / "loop.py").write_text(script.replace('"balance": "auto"', '"balance": [3, 1]'))
+    batch = '"batch": {"global": 64}'
+    assert batch in script
+    (tmp_path / "loop.py").write_text(script.replace(batch, f'{batch}, "balance": [3, 1]'))
     screen = run(read_commands(page, section)[0], tmp_path)
     print(screen)
     first, second = map(float, re.findall(r"The average has a validation loss of (\d\.\d+)", screen))

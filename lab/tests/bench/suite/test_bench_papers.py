@@ -64,6 +64,7 @@ def test_both_sides_measure_the_same_loss(name: str, tmp_path: Path) -> None:
     workload = WORKLOADS[name]
     workload = replace(workload, steps=1, config={**workload.config, "initializer_range": 0.3})
     frozen = {"optimizer.lr": 1e-12, "optimizer.muon_lr": 1e-12, "precision.compute": "fp32"}
-    recipe = Runs(Context(), tmp_path, tmp_path).recipe(workload, seed=0, changes=frozen)
+    as_plain = {"data.document_attention": False}  # The plain loop attends across the ends of documents.
+    recipe = Runs(Context(), tmp_path, tmp_path).recipe(workload, seed=0, changes=frozen | as_plain)
     plain = plain_loop.train(recipe, workload.published, rate=0.0)
-    assert final_metrics(recipe)["loss"] == pytest.approx(plain["loss"], rel=1e-3)
+    assert final_metrics(recipe)["loss"] == pytest.approx(plain["loss"], rel=1e-4)
