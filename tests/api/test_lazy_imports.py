@@ -25,12 +25,15 @@ MODULES = {
     "models",
     "models.parameters",
     "models.registry",
+    "models.step_statistics",
     "optim",
     "optim.check_optimizer",
     "optim.fused_adamw",
     "optim.registry",
     "optim.trial_step",
+    "optim.weight_average",
     "upgrade",
+    "upgrade.optimizer_groups",
     "upgrade.sync_states",
 }
 """The only modules of other packages that `compress` may load. They import nothing heavy."""

@@ -29,6 +29,8 @@ STAND_IN = """
 import torch
 torch.cuda.device_count = lambda: 1
 torch.cuda.is_available = lambda: True
+# The optimizers of a CUDA build ask for the current stream, which needs the driver that a real card has.
+torch.accelerator.current_accelerator = lambda check_available=False: None
 """
 """A machine with one card on which nothing can be computed."""
 

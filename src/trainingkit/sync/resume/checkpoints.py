@@ -24,7 +24,6 @@ from trainingkit.compat.ddp import ddp_process_group
 from trainingkit.compat.tensors import local_tensor
 from trainingkit.core.errors import CheckpointError
 from trainingkit.core.logging import LOG
-from trainingkit.optim.earlier_groups import earlier_parameters
 from trainingkit.sync.alignment import persistent_buffers
 from trainingkit.sync.auto.levels import PLAIN
 from trainingkit.sync.codec_setting import AUTO_CODEC
@@ -317,6 +316,8 @@ def _copy_optimizer_state(optimizer: Optimizer | None) -> State | None:
 
 def _in_current_groups(optimizer: Optimizer, saved: State) -> State:
     """Convert a result of `_copy_optimizer_state` if `trainingkit.muon` has regrouped its parameters since."""
+    from trainingkit.optim.earlier_groups import earlier_parameters  # It loads Muon, which few scripts use.
+
     earlier = earlier_parameters(optimizer)
     parameters = optimizer_parameters(optimizer)
     # A state with group sizes has today's groups. Shapes alone could not tell, since two tables may have the same.
