@@ -37,6 +37,8 @@ MIN_RECENT_STEPS = 6
 MAX_RECENT_STEPS = 50
 COMPARED_BYTES = 1024
 """A file has only grown if this many bytes before the last position are unchanged."""
+READ_BUFFER_BYTES = 8192
+"""Python's default buffer would read 128 KiB at each seek in each rank's file."""
 _STEP_PREFIX = re.compile(rb'\{"kind": "step", "attempt": (\d+), "step": (\d+),')
 _LOG_PREFIX = b'{"kind": "log"'
 _GOLDEN_RATIO = (math.sqrt(5) - 1) / 2
@@ -192,7 +194,7 @@ class _Follower(ABC):
             return
         size, _ = version
         try:
-            with open(self._path, "rb") as file:
+            with open(self._path, "rb", buffering=READ_BUFFER_BYTES) as file:
                 if size < self._position.offset or _read_before(file, self._position.offset) != self._position.before:
                     self._reset()
                 position = self._position
