@@ -236,7 +236,7 @@ def test_only_steps_on_several_hosts_are_charged_our_work_at_full_size(tmp_path,
 @pytest.mark.usefixtures("can_lab")
 @pytest.mark.parametrize("setup", ["equal+warm", pytest.param("equal", marks=pytest.mark.slow)])
 def test_a_pace_row_is_measured_beside_its_single_host(tmp_path: Path, setup: str) -> None:
-    options = f"--parts pace --rows lora1b-launch-{setup} --job-steps 70 --json pace.json"  # enough to repay a join
+    options = f"--parts pace --rows lora1b-launch-{setup} --job-steps 120 --json pace.json"  # enough to repay a join
     run_cli(["bench", "scale", *options.split()], cwd=tmp_path, deadline_s=600)
     (row,) = read(tmp_path / "pace.json").rows
     assert row["speedup"] > 0 and row["advised"] > 1 and row["level"] and not row["stayed_out"]
