@@ -58,6 +58,7 @@ def choose_shard_precision(
         weights: The value of `precision.weights`.
         computes: The default compute format of every rank.
         may_round: Whether fp32 blocks may be gathered in bf16, which halves the traffic but also rounds their vectors.
+        on_gpu: Whether the ranks train on GPUs, whose autocast lets every norm take bf16 weights.
     """
     if weights == "bf16":
         dtype = torch.float32 if "fp32" in computes else torch.bfloat16
@@ -190,10 +191,10 @@ def _copy_output(_block: nn.Module, _args: Any, output: Any) -> Any:
 def _copy_layer_outputs(_model: nn.Module, _args: Any, output: Any) -> None:
     """Clone the per-layer tensors in a transformers model's output, such as its routers' logits.
 
-    FSDP prefetches the last block whenever a gradient reaches any output. For a tensor of an earlier block, that would
-    gather it once more. A rank with a packed batch returns copies anyway, so the ranks' collectives would differ.
+    FSDP prefetches the last block whenever a gradient reaches any output. After a tensor of an earlier block, it would
+    gather the last again. A rank with a packed batch returns copies anyway, so the ranks' collectives would differ.
     """
-    if not isinstance(output, dict):
+    if not (torch.is_grad_enabled() and isinstance(output, dict)):
         return
     for name, layers in list(output.items()):
         if isinstance(layers, tuple | list):
