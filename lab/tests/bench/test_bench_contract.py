@@ -158,7 +158,7 @@ def can_lab_with_cpu_limits(can_lab: None, can_limit_cpu: None) -> None:
 def tiny_default_model(tmp_path: Path) -> None:
     """Put a tiny model into the folder that is named like the default model, so that nothing is downloaded."""
     (folder := tmp_path / load_benchmark("finetune").settings().model).parent.mkdir()
-    tiny_chat_model(tmp_path / "tiny").rename(folder)
+    tiny_chat_model(tmp_path / "tiny", max_position_embeddings=8192).rename(folder)  # the default model's context
 
 
 @pytest.fixture
