@@ -61,9 +61,13 @@ def test_journal_is_replayed_with_the_groups_that_wrote_it(tmp_path: Path, name:
     resume(run)
 
     assert [record["step"] for record in read_steps(run) if record["attempt"] > 1] == [5]
-    expected, replayed = tensors_of(SAVED / name, 4), tensors_of(run, 4)
+    before, expected, replayed = tensors_of(SAVED / name, 3), tensors_of(SAVED / name, 4), tensors_of(run, 4)
     for key in (key for key in expected if key.startswith("model/")):
-        torch.testing.assert_close(replayed[key], expected[key], rtol=0, atol=1e-5, msg=key)
+        if f"optim/{key.removeprefix('model/')}/momentum_buffer" in expected:
+            # Muon's iteration amplifies rounding errors, which differ from those of the CPU that stored the run.
+            assert (replayed[key] - expected[key]).norm() < 0.01 * (expected[key] - before[key]).norm(), key
+        else:
+            torch.testing.assert_close(replayed[key], expected[key], rtol=0, atol=1e-5, msg=key)
     torch.testing.assert_close(replayed[f"optim/{EXPERTS}/momentum_buffer"], expected[f"optim/{EXPERTS}/exp_avg"])
     assert_has_todays_groups(run)
 
