@@ -14,12 +14,12 @@ from test_tutorials import DEADLINE_S, cache_of, check_screen, default_screen, f
 from ranks import until
 from support.tutorials import read_steps
 
-ENDLESS = ("--steps", "100000")
-"""A short run could finish before it is killed."""
+ENDLESS = ("--steps", "100000", "--set", "run.compile=off")
+"""A short run could finish before it is killed. A long one would compile for minutes, which the page's run does not."""
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)  # It runs six commands, and the first compiles its model with an empty cache.
+@pytest.mark.timeout(900)  # It runs six commands.
 @pytest.mark.usefixtures("bucket")  # It replaces the server that the page starts.
 def test_phases_tutorial_shows_the_real_output(tmp_path: Path) -> None:
     _, _, _, *corpora, upload, start, again, decay, lengthen, evaluate, export, grep = read_steps(
