@@ -11,7 +11,7 @@ import math
 import statistics
 from collections import deque
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
-from dataclasses import astuple, replace
+from dataclasses import replace
 from typing import Any
 
 import torch.distributed as dist
@@ -249,7 +249,8 @@ class Dealer(Balancer):
         """Return the speeds used to assign samples to ranks, and this rank's token limit per micro-batch."""
         if not self._exchanges_limits:
             return {}
-        speeds = [list(astuple(each)) for each in self._restored or self.speeds]
+        # `astuple` would make 25 calls for each of thousands of ranks.
+        speeds = [list(vars(each).values()) for each in self._restored or self.speeds]
         return {SPEEDS_KEY: speeds, SLACK_KEY: self._slack_s, TOKENS_KEY: self._tokens}
 
     def take_over(self, previous: Dealer) -> None:
