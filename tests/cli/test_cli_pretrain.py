@@ -69,6 +69,29 @@ def test_given_settings_take_precedence():
     assert (recipe.optimizer["kind"], recipe.run.steps) == ("adamw", 7)
 
 
+def test_a_wide_model_gets_a_lower_rate_for_adamw_unless_one_is_given():
+    settings = ["data.path=corpus.txt", "optimizer.kind=adamw", "pretrain.size=1B"]
+    assert 1e-4 < load_recipe("pretrain", settings).optimizer_section().lr < 6e-4
+    assert load_recipe("pretrain", [*settings, "optimizer.lr=0.01"]).optimizer_section().lr == 0.01
+
+
+def test_rope_of_a_new_style_config_can_be_set_and_is_exported_in_both_formats(command):
+    config = {"model_type": "llama", "vocab_size": 270, "hidden_size": 16, "intermediate_size": 16}
+    config |= {"num_hidden_layers": 1, "num_attention_heads": 2}
+    config["rope_parameters"] = {"rope_type": "linear", "factor": 2.0, "rope_theta": 1e5}
+    Path("llama.json").write_text(json.dumps(config))
+    settings = ["model.path=llama.json", "data.path=corpus.txt", "data.seq_len=16", "run.steps=1", "run.tune=false"]
+
+    changed = load_recipe("pretrain", [*settings, "model.config.rope_theta=5e5"])
+    assert changed.build_model(changed.data_section().open().info).config.rope_parameters["rope_theta"] == 5e5
+
+    Trainer("pretrain", settings, run="run").fit()
+    assert command("export", "run", "model").code == 0
+    exported = json.loads(Path("model/config.json").read_text())
+    assert (exported["rope_theta"], exported["rope_scaling"]) == (1e5, {"rope_type": "linear", "factor": 2.0})
+    assert AutoConfig.from_pretrained("model").rope_parameters == config["rope_parameters"]
+
+
 def test_model_config_file_works_with_a_tokenizer_file_or_token_folder(command):
     config = {"model_type": "gpt2", "n_embd": 16, "n_layer": 1, "n_head": 2, "n_positions": 32, "vocab_size": 270}
     Path("tiny.json").write_text(json.dumps(config))

@@ -62,6 +62,21 @@ def test_larger_runs_have_larger_batches_and_lower_rates() -> None:
         assert all(small.tables()["optimizer"][key] > large.tables()["optimizer"][key] for key in ("lr", "muon_lr"))
 
 
+@pytest.mark.parametrize(
+    ("width", "is_decoder", "published"),
+    [
+        pytest.param(768, True, 6e-4, id="GPT-3 125M"),
+        pytest.param(2048, True, 2e-4, id="GPT-3 1.3B"),
+        pytest.param(12288, True, 6e-5, id="GPT-3 175B"),
+        pytest.param(4096, True, 3e-4, id="Llama 7B"),
+        pytest.param(8192, True, 1.5e-4, id="Llama 65B"),
+        pytest.param(1024, False, 1e-4, id="BERT-large"),
+    ],
+)
+def test_rate_for_adamw_alone_is_near_the_published_one(width: int, is_decoder: bool, published: float) -> None:
+    assert published / 2 < sizing.adamw_settings(width, is_decoder=is_decoder)["lr"] < 2 * published
+
+
 def test_extending_a_run_keeps_the_rates_before_its_decay() -> None:
     plan = sizing.plan_training(config_for_size(10**6), 10**6, 10**6)
     schedule = choose(SCHEDULES, plan.tables()["schedule"], field="schedule")

@@ -54,8 +54,8 @@ def export(
 ) -> int:
     """Write a run's trained model as a folder that transformers loads.
 
-    The folder is a copy of the base model's, with what training changed and a model card. A LoRA run is
-    exported as a peft adapter unless you pass --merge. The training data is not required.
+    A fine-tune's folder is a copy of its base model's, with what training changed and a model card. A LoRA run
+    is exported as a peft adapter unless you pass --merge. The training data is not required.
 
     Examples:
       trainingkit export my-model --merge

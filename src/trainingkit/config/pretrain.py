@@ -43,7 +43,7 @@ from trainingkit.data.text.tokenizer import (
     vocabulary_size,
 )
 from trainingkit.models import MODELS
-from trainingkit.models.model_folder import config_folder, model_folder
+from trainingkit.models.model_folder import config_folder, model_folder, updated_config
 from trainingkit.tasks.pretrained import Family, Pretrained
 
 EXAMPLE = "trainingkit train pretrain --data corpus/ --size 30M"
@@ -123,8 +123,10 @@ def _derive_settings(own: toml.Table, given: Recipe, target: PretrainSection, ru
     path, revision, changes = model.pop("path", None), model.pop("revision", None), model.pop("config", {})
     config = None if path is None else _read_config(str(path), revision)
     family = None if config is None else _find_family(config | changes)
+    # A recipe without an optimizer has the kind "adamw" too.
+    uses_adamw = "kind" in own.get("optimizer", {}) and given.optimizer["kind"] == "adamw"
     if _trains_on_images(given, target, family):
-        return expand_for_images(own, given, config, target.size)
+        return expand_for_images(own, given, config, target.size, uses_adamw=uses_adamw)
 
     data: CorpusData = with_stored_defaults(given, run).data_section()
     if config is None:
@@ -135,7 +137,7 @@ def _derive_settings(own: toml.Table, given: Recipe, target: PretrainSection, ru
         is_masked = family == "encoder"
         data = _with_model_vocabulary(data, str(path), revision, config, is_masked=is_masked)
         data, token_settings = _prepare_tokenizer(data, is_masked=is_masked)
-    config = _with_tokens(config, token_settings) | changes
+    config = updated_config(_with_tokens(config, token_settings), changes)
     model["config"] = json.dumps(config)
 
     pairs = data.model_copy(update={"seq_len": 2}).open().info
@@ -148,7 +150,8 @@ def _derive_settings(own: toml.Table, given: Recipe, target: PretrainSection, ru
     plan = _plan(given, target, config, parameters, 2 * pairs.train_samples, 2 * validation)
     own |= {"model": model, "data": given.data | data.model_dump(exclude_unset=True, exclude_none=True)}
     base = {"model": {"kind": "hf"}, "data": {"kind": "corpus"}, "eval": _evaluation(plan)}
-    expanded = toml.overlay(toml.overlay(base, plan.tables(is_decoder=family != "encoder")), own)
+    derived = plan.tables(is_decoder=family != "encoder", uses_adamw=uses_adamw)
+    expanded = toml.overlay(toml.overlay(base, derived), own)
     expanded["batch"]["global"] = plan.global_batch  # `batch.size` limits micro-batches, and leaves the budget alone.
     return expanded
 

@@ -67,12 +67,15 @@ def holds_images(path: object) -> bool:
     return image_share(without_metadata(files)) > MIN_IMAGE_SHARE or holds_image_shards(files)
 
 
-def expand_for_images(own: toml.Table, given: Recipe, config: dict[str, Any] | None, size: int | None) -> toml.Table:
+def expand_for_images(
+    own: toml.Table, given: Recipe, config: dict[str, Any] | None, size: int | None, *, uses_adamw: bool
+) -> toml.Table:
     """Return the recipe's own settings, together with derived ones for everything that they leave open.
 
     Args:
         config: The configuration that `--model` names, or None for a ResNet.
         size: That ResNet's number of parameters, or None to derive it from the number of images.
+        uses_adamw: Whether the recipe chooses AdamW instead of Muon.
 
     Raises:
         ConfigError, DataError: If a setting or the folder is invalid.
@@ -89,7 +92,7 @@ def expand_for_images(own: toml.Table, given: Recipe, config: dict[str, Any] | N
     derived = {
         "model": {"kind": "hf", "from_scratch": True},
         "run": {} if given.run.steps else {"epochs": EPOCHS},
-        "optimizer": _optimizer(given, own, fitted, batch, steps),
+        "optimizer": _optimizer(fitted, batch, steps, uses_adamw=uses_adamw),
         "schedule": {
             "kind": "wsd",
             "warmup_steps": math.ceil(WARMUP_SHARE * steps),
@@ -182,8 +185,8 @@ def _batch_size(info: DataInfo) -> int:
     return 2 ** round(math.log2(wanted))
 
 
-def _optimizer(given: Recipe, own: toml.Table, config: Mapping[str, Any], batch: int, steps: int) -> dict[str, Any]:
-    if "kind" in own.get("optimizer", {}) and given.optimizer["kind"] == "adamw":
+def _optimizer(config: Mapping[str, Any], batch: int, steps: int, *, uses_adamw: bool) -> dict[str, Any]:
+    if uses_adamw:
         return {"kind": "adamw", "lr": _adamw_rate(config, batch), "weight_decay": 0.05}
     settings = sizing.muon_settings(sizing.model_width(config, USUAL_WIDTH), steps, is_decoder=False)
     # Three iterations suffice for a narrow language model, but a ViT of that width learns more slowly with them.

@@ -24,6 +24,8 @@ _BASE_SIZE, _BASE_WIDTH, _BASE_TOKENS, _BASE_STEPS = 1e6, 128, 1e6, 200
 _ENCODER_RATE_SHARE = 0.2
 """Masked language models and image classifiers take this share of a decoder's rate for AdamW. At the sizes of BERT-base
 and ViT-B, that gives rates of the order of their papers'."""
+_ADAMW_RATE, _ADAMW_WIDTH = 3e-3, 256
+"""The rate of a decoder that trains with AdamW alone, up to that width."""
 _BYTES_PER_VOCABULARY_ENTRY = 250
 _MAX_BATCH_TOKENS = 1 << 22
 _MIN_BATCH_TOKENS_PER_WIDTH = 16
@@ -115,15 +117,19 @@ class TrainingPlan:
         """The number of tokens in the whole run."""
         return self.steps * self.global_batch * self.seq_len
 
-    def tables(self, *, is_decoder: bool = True) -> dict[str, dict[str, Any]]:
+    def tables(self, *, is_decoder: bool = True, uses_adamw: bool = False) -> dict[str, dict[str, Any]]:
         """Return the plan as recipe settings, by section."""
+        if uses_adamw:
+            optimizer = adamw_settings(self.width, is_decoder=is_decoder)
+        else:
+            optimizer = muon_settings(self.width, self.steps, is_decoder=is_decoder)
         warmup = math.ceil(0.02 * self.steps)  # A number of steps, unlike a share, stays when the run is extended.
         return {
             "model": {"from_scratch": True},
             "data": {"seq_len": self.seq_len},
             "batch": {"global": self.global_batch},
             "run": {"steps": self.steps},
-            "optimizer": muon_settings(self.width, self.steps, is_decoder=is_decoder),
+            "optimizer": optimizer,
             "schedule": {"kind": "wsd", "warmup_steps": warmup, "decay_share": 0.5, "decay": "linear", "final": 0.0},
         }
 
@@ -150,6 +156,18 @@ def muon_settings(width: int, steps: int, *, is_decoder: bool) -> dict[str, Any]
         # A wider matrix has smaller normalized singular values, which take more iterations to reach 1.
         "ns_steps": 3 if width <= 256 else 4 if width <= 512 else 5,
     }
+
+
+def adamw_settings(width: int, *, is_decoder: bool) -> dict[str, Any]:
+    """Return the [optimizer] table for a new language model that trains with AdamW alone.
+
+    The rate is inversely proportional to the width, as in muP. That is within a factor of two of the rates of GPT-3
+    (Brown et al., "Language Models are Few-Shot Learners", 2020) and Llama (Touvron et al., "LLaMA", 2023).
+    """
+    rate = _ADAMW_RATE * min(1.0, _ADAMW_WIDTH / width)
+    if not is_decoder:
+        rate *= _ENCODER_RATE_SHARE
+    return {"kind": "adamw", "lr": float(f"{rate:.2g}")}
 
 
 def model_width(config: Mapping[str, Any], default: int) -> int:

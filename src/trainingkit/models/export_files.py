@@ -197,13 +197,15 @@ def _class_name(model: Any, config: Any) -> str:
 
 
 def add_version_4_keys(path: Path) -> None:
-    """Add the RoPE and dtype keys that transformers 4 expects to a config.json written by transformers 5."""
+    """Add the RoPE and dtype keys that transformers 4 expects to a config.json in the format of transformers 5."""
     values = read_json(path)
-    rope = dict(values.get("rope_parameters") or {})
-    if "rope_theta" in rope:
-        values["rope_theta"] = rope.pop("rope_theta")
+    for level in (values, values.get("text_config") or {}):
+        if level.get("rope_scaling"):  # Both versions then ignore `rope_parameters`.
+            continue
+        rope = dict(level.get("rope_parameters") or {})
+        level |= {key: rope.pop(key) for key in ("rope_theta", "partial_rotary_factor") if key in rope}
         if rope.get("rope_type", "default") != "default":
-            values["rope_scaling"] = rope
+            level["rope_scaling"] = rope
     if "dtype" in values:
         values["torch_dtype"] = values["dtype"]
     update_json(path, values)

@@ -8,7 +8,7 @@ from typing import Any
 from trainingkit.compat.transformers import rope_parameters
 from trainingkit.core.errors import ConfigError
 from trainingkit.models.context_length import has_open_context
-from trainingkit.models.model_folder import config_folder, read_config
+from trainingkit.models.model_folder import config_folder, read_config, updated_config
 
 Config = dict[str, Any]
 
@@ -26,9 +26,9 @@ def with_context(config: Config, *, seq_len: int, trained_len: int, changes: Con
     if isinstance(config.get("text_config"), dict):
         own = changes.get("text_config", {})
         text = _text_changes(config | changes, seq_len, trained_len, own)
-        return config | changes | {"text_config": _updated(config["text_config"], text | own)}
-    derived = _text_changes(_updated(config, changes), seq_len, trained_len, changes)
-    return _updated(config, derived | changes)
+        return config | changes | {"text_config": updated_config(config["text_config"], text | own)}
+    derived = _text_changes(updated_config(config, changes), seq_len, trained_len, changes)
+    return updated_config(config, derived | changes)
 
 
 def _text_changes(whole: Config, seq_len: int, trained_len: int, own: Config) -> Config:
@@ -50,18 +50,6 @@ def _text_changes(whole: Config, seq_len: int, trained_len: int, own: Config) ->
         theta = rope["rope_theta"] * (seq_len / trained_len) ** (rotated / (rotated - 2))
         derived["rope_theta"] = float(f"{theta:.3g}")
     return derived
-
-
-def _updated(config: Config, changes: Config) -> Config:
-    """Apply changes. transformers 4 reads `rope_theta` at the top level, and transformers 5 in `rope_parameters`."""
-    updated = config | changes
-    rope = (config.get("rope_parameters") or {}) | (changes.get("rope_parameters") or {})
-    theta = changes.get("rope_theta") or (changes.get("rope_parameters") or {}).get("rope_theta")
-    if theta is not None:
-        updated["rope_theta"] = theta
-    if rope:
-        updated["rope_parameters"] = rope | ({} if theta is None else {"rope_theta": theta})
-    return updated
 
 
 def _check_declared_length(limit: int | None, seq_len: int, key: str, *, has_rope: bool) -> None:

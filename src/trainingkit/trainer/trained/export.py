@@ -138,13 +138,21 @@ def export_model(
             model.save_pretrained(folder)
     else:
         save_model(model, folder, notify)
-        files.add_version_4_keys(folder / files.CONFIG)
-    _record_pretraining_lr(trained, folder / files.CONFIG)
-    _declare_context(trained, folder, notify)
+    _complete_config(trained, folder, notify)
     for note in _save_generation_files(model, trained.info, tokenizer, folder, base, token_ids):
         notify(f"Note: {note}")
     write_model_card(trained, folder, is_adapter=is_adapter)
     return Exported(is_adapter, is_widened)
+
+
+def _complete_config(trained: TrainedModel, folder: Path, notify: Notify) -> None:
+    """Add to config.json what its readers need beyond the model's own settings."""
+    recipe = trained.recipe
+    # A fine-tune keeps the format in which its base was published.
+    if recipe.model["kind"] != "python" and not recipe.model_section().is_pretrained():
+        files.add_version_4_keys(folder / files.CONFIG)
+    _record_pretraining_lr(trained, folder / files.CONFIG)
+    _declare_context(trained, folder, notify)
 
 
 def _declare_context(trained: TrainedModel, folder: Path, notify: Notify) -> None:
