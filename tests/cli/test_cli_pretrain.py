@@ -88,7 +88,7 @@ def test_rope_of_a_new_style_config_can_be_set_and_is_exported_in_both_formats(c
     Trainer("pretrain", settings, run="run").fit()
     assert command("export", "run", "model").code == 0
     exported = json.loads(Path("model/config.json").read_text())
-    assert (exported["rope_theta"], exported["rope_scaling"]) == (1e5, {"rope_type": "linear", "factor": 2.0})
+    assert (exported["rope_theta"], exported["rope_scaling"]) == (1e5, config["rope_parameters"])
     assert AutoConfig.from_pretrained("model").rope_parameters == config["rope_parameters"]
 
 

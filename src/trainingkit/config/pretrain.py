@@ -43,7 +43,8 @@ from trainingkit.data.text.tokenizer import (
     vocabulary_size,
 )
 from trainingkit.models import MODELS
-from trainingkit.models.model_folder import config_folder, model_folder, updated_config
+from trainingkit.models.config_changes import check_rope_base, updated_config
+from trainingkit.models.model_folder import config_folder, model_folder
 from trainingkit.tasks.pretrained import Family, Pretrained
 
 EXAMPLE = "trainingkit train pretrain --data corpus/ --size 30M"
@@ -122,8 +123,8 @@ def _derive_settings(own: toml.Table, given: Recipe, target: PretrainSection, ru
     model = dict(given.model)
     path, revision, changes = model.pop("path", None), model.pop("revision", None), model.pop("config", {})
     config = None if path is None else _read_config(str(path), revision)
-    family = None if config is None else _find_family(config | changes)
-    # A recipe without an optimizer has the kind "adamw" too.
+    family = None if config is None else _find_family(updated_config(config, changes))
+    # `given` defaults to "adamw", so the recipe itself must name the kind.
     uses_adamw = "kind" in own.get("optimizer", {}) and given.optimizer["kind"] == "adamw"
     if _trains_on_images(given, target, family):
         return expand_for_images(own, given, config, target.size, uses_adamw=uses_adamw)
@@ -138,6 +139,7 @@ def _derive_settings(own: toml.Table, given: Recipe, target: PretrainSection, ru
         data = _with_model_vocabulary(data, str(path), revision, config, is_masked=is_masked)
         data, token_settings = _prepare_tokenizer(data, is_masked=is_masked)
     config = updated_config(_with_tokens(config, token_settings), changes)
+    check_rope_base(config, changes)
     model["config"] = json.dumps(config)
 
     pairs = data.model_copy(update={"seq_len": 2}).open().info

@@ -24,8 +24,10 @@ _BASE_SIZE, _BASE_WIDTH, _BASE_TOKENS, _BASE_STEPS = 1e6, 128, 1e6, 200
 _ENCODER_RATE_SHARE = 0.2
 """Masked language models and image classifiers take this share of a decoder's rate for AdamW. At the sizes of BERT-base
 and ViT-B, that gives rates of the order of their papers'."""
-_ADAMW_RATE, _ADAMW_WIDTH = 3e-3, 256
-"""The rate of a decoder that trains with AdamW alone, up to that width."""
+_ADAMW_RATE = 3e-3
+"""The rate of a narrow decoder that trains with AdamW alone."""
+_ADAMW_WIDTH = 256
+"""The width above which that rate falls."""
 _BYTES_PER_VOCABULARY_ENTRY = 250
 _MAX_BATCH_TOKENS = 1 << 22
 _MIN_BATCH_TOKENS_PER_WIDTH = 16

@@ -20,6 +20,7 @@ from pydantic import TypeAdapter
 from trainingkit.core import hub
 from trainingkit.core.errors import ModelError
 from trainingkit.core.logging import LOG
+from trainingkit.models.config_changes import rope_table
 from trainingkit.models.model_folder import PARTIAL_DOWNLOAD_SUFFIXES, WEIGHT_SUFFIXES, read_config
 
 CONFIG = "config.json"
@@ -200,12 +201,10 @@ def add_version_4_keys(path: Path) -> None:
     """Add the RoPE and dtype keys that transformers 4 expects to a config.json in the format of transformers 5."""
     values = read_json(path)
     for level in (values, values.get("text_config") or {}):
-        if level.get("rope_scaling"):  # Both versions then ignore `rope_parameters`.
-            continue
-        rope = dict(level.get("rope_parameters") or {})
-        level |= {key: rope.pop(key) for key in ("rope_theta", "partial_rotary_factor") if key in rope}
+        rope = rope_table(level)
+        level |= {key: rope[key] for key in ("rope_theta", "partial_rotary_factor") if key in rope}
         if rope.get("rope_type", "default") != "default":
-            level["rope_scaling"] = rope
+            level["rope_scaling"] = rope  # It stays whole, because transformers 5 then reads only this table.
     if "dtype" in values:
         values["torch_dtype"] = values["dtype"]
     update_json(path, values)

@@ -96,21 +96,6 @@ def config_folder(text: str) -> Path:
     return folder.absolute()
 
 
-def updated_config(config: dict[str, Any], changes: dict[str, Any]) -> dict[str, Any]:
-    """Apply changes to the entries of a config.json.
-
-    transformers 4 reads `rope_theta` at the top level, and transformers 5 in `rope_parameters`, so both are changed.
-    """
-    updated = config | changes
-    rope = (config.get("rope_parameters") or {}) | (changes.get("rope_parameters") or {})
-    theta = changes.get("rope_theta") or (changes.get("rope_parameters") or {}).get("rope_theta")
-    if theta is not None:
-        updated["rope_theta"] = theta
-    if rope:
-        updated["rope_parameters"] = rope | ({} if theta is None else {"rope_theta": theta})
-    return updated
-
-
 def read_config(folder: Path) -> Any:
     """Load the folder's config.json as a transformers configuration.
 

@@ -3,14 +3,12 @@
 from __future__ import annotations
 
 import json
-from typing import Any
 
 from trainingkit.compat.transformers import rope_parameters
 from trainingkit.core.errors import ConfigError
+from trainingkit.models.config_changes import Config, check_rope_base, updated_config
 from trainingkit.models.context_length import has_open_context
-from trainingkit.models.model_folder import config_folder, read_config, updated_config
-
-Config = dict[str, Any]
+from trainingkit.models.model_folder import config_folder, read_config
 
 
 def with_context(config: Config, *, seq_len: int, trained_len: int, changes: Config) -> Config:
@@ -21,13 +19,15 @@ def with_context(config: Config, *, seq_len: int, trained_len: int, changes: Con
         changes: The user's own entries, which take precedence.
 
     Raises:
-        ConfigError: If the model cannot take sequences of that length.
+        ConfigError: If the model cannot take sequences of that length, or would ignore a given `rope_theta`.
     """
+    updated = updated_config(config, changes)
+    check_rope_base(updated, changes)
     if isinstance(config.get("text_config"), dict):
         own = changes.get("text_config", {})
-        text = _text_changes(config | changes, seq_len, trained_len, own)
-        return config | changes | {"text_config": updated_config(config["text_config"], text | own)}
-    derived = _text_changes(updated_config(config, changes), seq_len, trained_len, changes)
+        text = _text_changes(updated, seq_len, trained_len, own)
+        return updated_config(config, changes | {"text_config": text | own})
+    derived = _text_changes(updated, seq_len, trained_len, changes)
     return updated_config(config, derived | changes)
 
 

@@ -148,14 +148,15 @@ def export_model(
 def _complete_config(trained: TrainedModel, folder: Path, notify: Notify) -> None:
     """Add to config.json what its readers need beyond the model's own settings."""
     recipe = trained.recipe
-    # A fine-tune keeps the format in which its base was published.
-    if recipe.model["kind"] != "python" and not recipe.model_section().is_pretrained():
+    # A user's function may have loaded pretrained weights.
+    is_from_scratch = recipe.model["kind"] != "python" and not recipe.model_section().is_pretrained()
+    if is_from_scratch:  # A fine-tune keeps the format in which its base was published.
         files.add_version_4_keys(folder / files.CONFIG)
     _record_pretraining_lr(trained, folder / files.CONFIG)
-    _declare_context(trained, folder, notify)
+    _declare_context(trained, folder, notify, is_from_scratch=is_from_scratch)
 
 
-def _declare_context(trained: TrainedModel, folder: Path, notify: Notify) -> None:
+def _declare_context(trained: TrainedModel, folder: Path, notify: Notify, *, is_from_scratch: bool) -> None:
     """Write the trained context length to config.json. An adapter has none, so say if it exceeds its base's."""
     config: Any = getattr(trained.model, "config", None)
     if not hasattr(config, "get_text_config"):  # A user's own class may have another kind of configuration.
@@ -163,8 +164,6 @@ def _declare_context(trained: TrainedModel, folder: Path, notify: Notify) -> Non
     recipe = trained.recipe
     seq_len = max(trained.info.seq_len or 0, recipe.phase.longest_seq_len or 0)
     if (folder / files.CONFIG).is_file():
-        # A user's function may have loaded pretrained weights.
-        is_from_scratch = recipe.model["kind"] != "python" and not recipe.model_section().is_pretrained()
         declare_trained_length(folder, config, seq_len, is_from_scratch=is_from_scratch)
         return
     declared = getattr(config.get_text_config(), "max_position_embeddings", None) or 0
