@@ -18,8 +18,10 @@ STEPS = 24
 def main() -> None:
     """Train with automatic compression on GPUs, and write each step's compression level to the given JSON file."""
     torch.set_num_threads(1)
-    torch.cuda.set_device(int(os.environ["RANK"]))
-    dist.init_process_group("nccl")
+    device = torch.device("cuda", int(os.environ["RANK"]))
+    torch.cuda.set_device(device)
+    # The lab's hosts share this machine's GPUs, and NCCL would take the first on both.
+    dist.init_process_group("nccl", device_id=device)
     torch.manual_seed(0)
     layers = nn.Sequential(nn.Linear(512, 512), nn.Tanh(), nn.Linear(512, 512), nn.Tanh(), nn.Linear(512, 4))
     model = DistributedDataParallel(layers.cuda(), init_sync=False)
