@@ -6,6 +6,7 @@ import pytest
 from transformers import AutoConfig
 
 from trainingkit.core.errors import ConfigError
+from trainingkit.launch.phases.model_config import with_context
 from trainingkit.models.config_changes import check_rope_base, updated_config
 from trainingkit.models.export_files import add_version_4_keys
 
@@ -14,6 +15,7 @@ LINEAR = {"rope_type": "linear", "factor": 2.0, "rope_theta": 1e5}
 OLD = {"model_type": "llama", "rope_theta": 1e5, "rope_scaling": {"rope_type": "linear", "factor": 2.0}}
 NEW = {"model_type": "llama", "rope_parameters": LINEAR}
 NEOX = NEW | {"model_type": "gpt_neox"}
+OLD_NEOX = {"model_type": "gpt_neox", "rotary_emb_base": 1e5}
 UNSCALED = {"model_type": "llama", "rope_parameters": PLAIN}
 NESTED = {"model_type": "llava", "text_config": NEW}
 BY_LAYER = {"model_type": "gemma3_text", "rope_parameters": {"full_attention": LINEAR, "sliding_attention": PLAIN}}
@@ -62,7 +64,6 @@ def test_both_formats_have_the_changed_settings(tmp_path, config, changes, expec
     [
         (BY_LAYER, "rope_parameters.full_attention.rope_theta"),
         (NESTED, "text_config.rope_parameters.rope_theta"),
-        ({"model_type": "gpt_neox", "rotary_emb_base": 1e4}, "rope_parameters.rope_theta"),
     ],
 )
 def test_an_ignored_base_is_refused_with_a_key_that_works(tmp_path, config, key):
@@ -77,3 +78,20 @@ def test_an_ignored_base_is_refused_with_a_key_that_works(tmp_path, config, key)
     (tmp_path / "config.json").write_text(json.dumps(updated_config(config, advised)))
     rope = load_rope(tmp_path)
     assert rope.get("full_attention", rope)["rope_theta"] == 5e5
+
+
+@pytest.mark.parametrize(
+    ("changes", "expected"),
+    [
+        # Four times the length, with 16 rotated dimensions.
+        ({}, pytest.approx(1e5 * 4 ** (16 / 14), rel=0.01)),
+        ({"rope_theta": 2e5}, 2e5),
+        ({"rotary_emb_base": 2e5}, 2e5),
+    ],
+)
+@pytest.mark.parametrize("config", [OLD_NEOX, UNSCALED | {"model_type": "gpt_neox"}], ids=["old", "new"])
+def test_a_longer_phase_changes_the_base_of_gpt_neox(tmp_path, config, changes, expected):
+    shape = {"hidden_size": 128, "num_attention_heads": 2}
+    longer = with_context(config | shape, seq_len=256, trained_len=64, changes=changes)
+    (tmp_path / "config.json").write_text(json.dumps(longer))
+    assert load_rope(tmp_path)["rope_theta"] == expected

@@ -1,7 +1,7 @@
 """Apply `model.config` to the entries of a config.json, in which RoPE's settings have several places.
 
 transformers 4 reads `rope_theta` and the table `rope_scaling`. transformers 5 reads `rope_scaling` or else
-`rope_parameters`, and takes `rope_theta` only if that table has none.
+`rope_parameters`, and takes `rope_theta` only if that table has none. GPT-NeoX calls that key `rotary_emb_base`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def updated_config(config: Config, changes: Config) -> Config:
         updated["text_config"] = updated_config(config["text_config"], changes["text_config"])
 
     given = rope_table(changes)
-    theta = changes.get("rope_theta") or given.get("rope_theta")
+    theta = changes.get("rope_theta") or changes.get("rotary_emb_base") or given.get("rope_theta")
     if not given and theta is None:
         return updated
     rope = toml.overlay(rope_table(config), given)
@@ -38,6 +38,8 @@ def updated_config(config: Config, changes: Config) -> Config:
         rope["rope_type"] = given["type"]
     if theta is not None:
         updated["rope_theta"] = theta
+        if "rotary_emb_base" in updated:
+            updated["rotary_emb_base"] = theta
         if "rope_theta" in rope:
             rope["rope_theta"] = theta
     return updated | {key: rope for key in _ROPE_TABLES if isinstance(updated.get(key), dict)}

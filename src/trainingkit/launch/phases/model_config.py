@@ -19,16 +19,16 @@ def with_context(config: Config, *, seq_len: int, trained_len: int, changes: Con
         changes: The user's own entries, which take precedence.
 
     Raises:
-        ConfigError: If the model cannot take sequences of that length, or would ignore a given `rope_theta`.
+        ConfigError: If the model cannot take sequences of that length, or would ignore its new `rope_theta`.
     """
     updated = updated_config(config, changes)
     check_rope_base(updated, changes)
-    if isinstance(config.get("text_config"), dict):
-        own = changes.get("text_config", {})
-        text = _text_changes(updated, seq_len, trained_len, own)
-        return updated_config(config, changes | {"text_config": text | own})
-    derived = _text_changes(updated, seq_len, trained_len, changes)
-    return updated_config(config, derived | changes)
+    is_nested = isinstance(config.get("text_config"), dict)
+    own = changes.get("text_config", {}) if is_nested else changes
+    text = _text_changes(updated, seq_len, trained_len, own) | own
+    longer = updated_config(config, changes | {"text_config": text} if is_nested else text)
+    check_rope_base(longer, text)
+    return longer
 
 
 def _text_changes(whole: Config, seq_len: int, trained_len: int, own: Config) -> Config:
@@ -41,7 +41,7 @@ def _text_changes(whole: Config, seq_len: int, trained_len: int, own: Config) ->
         _check_declared_length(getattr(parsed, key, None), seq_len, key, has_rope=bool(rope))
         return {}
     derived: Config = {key: seq_len}
-    sets_rope = any(name.startswith("rope_") for name in own)
+    sets_rope = any(name.startswith("rope_") or name == "rotary_emb_base" for name in own)
     if "rope_theta" in rope and rope.get("rope_type", "default") == "default" and not sets_rope:
         head_dim = getattr(parsed, "head_dim", None) or parsed.hidden_size // parsed.num_attention_heads
         rotated = max(4, head_dim * rope.get("partial_rotary_factor", 1.0))
