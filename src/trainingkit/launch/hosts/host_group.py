@@ -142,6 +142,11 @@ class HostGroup:
         channel = self._channel_to(host)
         return channel.peer_ip if channel else None
 
+    def is_connected(self, host: int) -> bool:
+        """Return whether this host has its own connection to another one, and that is still open."""
+        channel = self._channel_to(host)
+        return channel is not None and channel not in self._disconnected_at
+
     def drop(self, host: int) -> None:
         """Disconnect from another host."""
         if channel := self._channel_to(host):

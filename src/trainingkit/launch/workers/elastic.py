@@ -18,6 +18,7 @@ from typing import Any, NamedTuple
 
 from trainingkit.cluster.channel import parse_body
 from trainingkit.cluster.membership.membership import (
+    BEGUN,
     BLOCKED,
     EXCLUDED,
     FIXED_HOSTS,
@@ -79,6 +80,7 @@ class ElasticJob:
 
     Attributes:
         members: The run's members as this host's workers last reported them. Empty until they have met.
+        has_begun: Whether one of this host's initial workers has finished its setup.
         joins_late: Whether the workers join running members.
         refusal: Why the script that the workers run cannot admit hosts, or "".
         rejoin_reason: Why the workers were ended so that this host can meet the others again, or "".
@@ -109,6 +111,7 @@ class ElasticJob:
         self._access = access
         self._next_hub_poll = 0.0
         self.members: list[Member] = []
+        self.has_begun = False
         self.host_id = uuid.uuid4().hex[:12]
         self._elastic = replace(elastic, host_id=self.host_id)
         self._max_replacements = max_replacements
@@ -150,6 +153,7 @@ class ElasticJob:
         on_change: Callable[[], None],
         *,
         needs_first: bool = False,
+        starts_with_group: bool = False,
         shares_one_replica: Callable[[], bool] = lambda: False,
         on_replacing: Callable[[], None] = lambda: None,
     ) -> WorkerResults:
@@ -161,6 +165,7 @@ class ElasticJob:
             should_kill: Polled until the workers have met. It returns whether another host has failed to start.
             on_change: Called after `members` has changed.
             needs_first: Whether the first worker writes the outputs after training, so that only its result counts.
+            starts_with_group: Whether `should_kill` applies until `has_begun`, because the setup needs all hosts.
             shares_one_replica: Returns whether the hosts have started with a single replica that spans them. Until
                 another one joins, `should_kill` then applies during training too.
             on_replacing: Called regularly while all running workers are replacements that have yet to be admitted.
@@ -186,9 +191,11 @@ class ElasticJob:
                 pool.leave_notice = LEAVE_NOTICE if leaves else ""
                 if fatal is None and pool.running and self._stop_to_rejoin(pool):
                     fatal = WorkerResults()
-                if not self.members and should_kill():
+                self.has_begun = self.has_begun or any(map(self._has_reported_begun, workers))
+                needs_all_hosts = not self.members or (starts_with_group and not self.has_begun)
+                if needs_all_hosts and should_kill():
                     pool.stop(signal.SIGKILL)
-                    fatal = fatal or WorkerResults()
+                    fatal = fatal or merge_results(self._member_results)  # An earlier error may be the cause.
                 self.has_one_replica = self._is_last_replica(workers[0])
                 if fatal is None and self.has_one_replica and should_kill() and shares_one_replica():
                     pool.stop(signal.SIGKILL)  # A worker that is frozen would not notice the failure on another host.
@@ -346,6 +353,9 @@ class ElasticJob:
             print_line(f"{text} Starting replacement {self._replacements + 1} of at most {self._max_replacements}.")
         elif pool.running:
             print_line(text)
+
+    def _has_reported_begun(self, worker: Worker) -> bool:
+        return bool(self._elastic.read_report(worker.process.pid, BEGUN))
 
     def _is_joining(self, worker: Worker) -> bool:
         """Return whether a worker is a replacement that the members have not admitted yet."""

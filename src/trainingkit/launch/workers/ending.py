@@ -66,6 +66,7 @@ class Attempt:
         should_restart: Whether a restart could help.
         step: The last step that any rank reported, or 0.
         lost_hosts: The hosts whose launchers have disconnected, if that is all that went wrong.
+        is_interrupted_start: Whether they were lost before the first step. A restart without them is then free.
         next_action: What a host of an elastic run does next.
         notice: The message that the host prints before that action.
     """
@@ -75,6 +76,7 @@ class Attempt:
     should_restart: bool = False
     step: int = 0
     lost_hosts: tuple[int, ...] = ()
+    is_interrupted_start: bool = False
     next_action: NextAction = NextAction.EXIT
     notice: str = ""
 
@@ -128,6 +130,11 @@ class GroupEnd:
     def reported(self) -> list[Outcome]:
         """All outcomes that the hosts have sent. A rank whose disk is full may have several."""
         return [each for result in self.results if result for each in result.outcomes]
+
+    @property
+    def lost_hosts(self) -> list[int]:
+        """The hosts that have ranks, and have not answered."""
+        return sorted({host for host in self.host_of_rank if self.results[host] is None})
 
     @property
     def outcomes(self) -> dict[int, Outcome]:
@@ -275,6 +282,27 @@ def judge_group(end: GroupEnd, *, awaits_lost_hosts: bool) -> Attempt:
     return replace(attempt, verdict=Verdict(exitcodes.FAILED, WAITING, message, step=attempt.verdict.step))
 
 
+def judge_start(end: GroupEnd, *, is_invited: bool) -> Attempt:
+    """Return the result of an elastic launch that has ended before its first step.
+
+    Only the loss of a host leads to another start. It can surface as any error, and one with another cause recurs.
+
+    Args:
+        is_invited: Whether the hosts can wait in the lobby for a replacement, if too few of them remain.
+    """
+    lost = end.lost_hosts
+    is_stopped = any(result.signal for result in end.results if result)
+    if not lost or is_stopped:
+        return Attempt(_combine_results(end).verdict)
+    message = f"Lost the connection to {end.names[lost[0]]} during the start. No training is lost."
+    if is_invited and lost[0] != 0:
+        status = WAITING
+        message += "\nRun the same `trainingkit join` command again, there or on another machine."
+    else:
+        status = DISCONNECTED
+    return Attempt(Verdict(exitcodes.FAILED, status, message), lost_hosts=tuple(lost), is_interrupted_start=True)
+
+
 def _combine_results(end: GroupEnd) -> Attempt:
     if end.unsaved_outcome is not None:
         return Attempt(outcome.saved_elsewhere_verdict(end.unsaved_outcome))
@@ -282,7 +310,7 @@ def _combine_results(end: GroupEnd) -> Attempt:
     suffixes = [f" on {name}" if name else "" for name in end.names]
     answered = [(where, result) for where, result in zip(suffixes, end.results, strict=True) if result]
     signals = [result.signal + where for where, result in answered if result.signal]
-    lost = sorted({host for host in end.host_of_rank if end.results[host] is None})
+    lost = end.lost_hosts
     if not lost:
         crashed = {rank: how + where for where, result in answered for rank, how in result.crashed.items()}
         return judge_launch(outcomes, len(end.host_of_rank), crashed, signals[0] if signals else None)

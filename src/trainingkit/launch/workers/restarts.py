@@ -1,7 +1,7 @@
 """Train a recipe on a known group of hosts, under the policy of its rules, and restart all workers while that helps.
 
 Restarted workers resume from the latest complete snapshot. Where the survivors of a loss continue, a restart is needed
-only if every replica has lost a worker.
+only if every replica has lost a worker, or if a host is lost before the first step.
 """
 
 from __future__ import annotations
@@ -43,11 +43,16 @@ def train_with_restarts(supervisor: Supervisor, host_of_rank: list[int], max_res
     assert recipe is not None
     index = supervisor.group.index
     attempt = _launch(supervisor, recipe, host_of_rank)
-    for restart in range(1, max_restarts + 1):
+    restarts = 0
+    # An interrupted start does not count. It cannot recur forever, because each one leaves fewer hosts.
+    while attempt.is_interrupted_start or restarts < max_restarts:
         remaining = _ranks_of_restart(supervisor, recipe, attempt, host_of_rank)
         if not remaining:
             break
-        reason = f"{attempt.verdict.message.splitlines()[0]} Restart {restart} of at most {max_restarts}."
+        reason = attempt.verdict.message.splitlines()[0]
+        if not attempt.is_interrupted_start:
+            restarts += 1
+            reason += f" Restart {restarts} of at most {max_restarts}."
         if len(remaining) < len(host_of_rank):
             reason += f" {len(remaining)} of {len(host_of_rank)} workers continue."
         if remaining[0] == index:

@@ -146,15 +146,19 @@ class Supervisor:
             )
             yield stack.enter_context(pool)
 
-    def should_kill(self) -> bool:
-        """Return whether another host has failed or is gone, so that this one's workers wait in vain."""
+    def should_kill(self, *, may_be_saving: bool = True) -> bool:
+        """Return whether another host has failed or is gone, so that this one's workers wait in vain.
+
+        Args:
+            may_be_saving: Whether the workers need `run.grace_s` for a snapshot after a launcher has disconnected.
+        """
         config = self.workload.config
         if self.access is not None and time.monotonic() > self._listened_at + SILENCE_POLL_S:
             self._listened_at = time.monotonic()
             if self.awaits_lost_hosts():
                 heard = [each.host for each in self.access.reachable_hosts()]
                 self.group.drop_silent(heard, config.membership.grace_s)
-        return self.group.should_kill_workers(config.run.grace_s)
+        return self.group.should_kill_workers(config.run.grace_s if may_be_saving else 0.0)
 
     def awaits_lost_hosts(self) -> bool:
         """Return whether to wait for a lost host, as a model-parallel run with an invitation and a fixed size does."""

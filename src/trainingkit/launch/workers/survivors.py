@@ -1,7 +1,7 @@
 """The policy under which the other workers keep their state and continue when one is lost.
 
 `ElasticJob` replaces single workers, and each launcher decides alone how its command ends. Only if no replica is left
-on any host do the launchers fall back on the other policy, and end `together`.
+on any host, or the start fails, do the launchers fall back on the other policy, and end `together`.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from trainingkit.core import outcome
 from trainingkit.core.logging import print_line
 from trainingkit.launch.workers.elastic import ElasticJob, accepting_joins
 from trainingkit.launch.workers.ending import (
+    STOPS_ALL_HOSTS,
     Attempt,
     HostResult,
     NextAction,
@@ -25,6 +26,7 @@ from trainingkit.launch.workers.ending import (
     WorkersEnd,
     decide_ending,
     judge_group,
+    judge_start,
 )
 from trainingkit.launch.workers.losses import WorkerResults
 from trainingkit.launch.workers.stranded import StrandedHosts
@@ -36,6 +38,10 @@ def run_with_survivors(supervisor: Supervisor, host_of_rank: list[int], job: Ela
     """Run this host's workers until all of them have ended, and return what the host does next."""
     shares_one_replica = partial(_shares_one_replica, supervisor, host_of_rank, job)
     stranded_hosts = StrandedHosts(supervisor.group, set(host_of_rank))
+    starts_with_group = supervisor.recipe is not None and len(set(host_of_rank)) > 1
+
+    def should_kill() -> bool:
+        return supervisor.should_kill(may_be_saving=job.has_begun or not starts_with_group)
 
     def on_replacing() -> None:
         if _can_restart_with_group(supervisor, host_of_rank, job):
@@ -48,9 +54,10 @@ def run_with_survivors(supervisor: Supervisor, host_of_rank: list[int], job: Ela
         try:
             results = job.run(
                 pool,
-                supervisor.should_kill,
+                should_kill,
                 on_change,
                 needs_first=supervisor.workload.needs_first_worker,
+                starts_with_group=starts_with_group,
                 shares_one_replica=shares_one_replica,
                 on_replacing=on_replacing,
             )
@@ -60,7 +67,10 @@ def run_with_survivors(supervisor: Supervisor, host_of_rank: list[int], job: Ela
             raise
     signal_name = pool.signal.name if pool.signal else None
     attempt = None
-    if job.has_one_replica and shares_one_replica():  # No loss leaves a survivor then.
+    if starts_with_group and not (job.has_begun or job.rejoin_reason):
+        if signal_name in (None, STOPS_ALL_HOSTS):  # After any other signal, only this host leaves.
+            attempt = _end_start(supervisor, host_of_rank, results, signal_name)
+    elif job.has_one_replica and shares_one_replica():  # No loss leaves a survivor then.
         if not results.finished:
             supervisor.group.abort()
         own = HostResult(list(results.outcomes.values()), results.crashed, signal_name)
@@ -99,6 +109,21 @@ def _can_restart_with_group(supervisor: Supervisor, host_of_rank: list[int], job
         return False
     # A host that has joined later cannot be asked, and may still be training.
     return len(job.host_ids) == len(set(host_of_rank))
+
+
+def _end_start(
+    supervisor: Supervisor, host_of_rank: list[int], results: WorkerResults, signal_name: str | None
+) -> Attempt | None:
+    """Agree with the other hosts on why the start has failed. Return None if some of them may be training."""
+    group = supervisor.group
+    group.abort()
+    own = HostResult(list(results.outcomes.values()), results.crashed, signal_name)
+    end = exchange_results(supervisor, own, host_of_rank)
+    # A host that is connected but does not answer may have finished its setup. A second start would split the run.
+    if any(host == group.index or group.is_connected(host) for host in end.lost_hosts):
+        return None
+    store_outcomes(supervisor, end)
+    return judge_start(end, is_invited=supervisor.access is not None and supervisor.access.invited)
 
 
 def _end_stranded(supervisor: Supervisor, host_of_rank: list[int], members: WorkerResults) -> Attempt | None:

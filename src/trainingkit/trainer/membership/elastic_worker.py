@@ -24,7 +24,7 @@ from functools import partial
 from typing import Any
 
 from trainingkit.cluster import groups
-from trainingkit.cluster.membership.membership import BLOCKED, JOIN_VARIABLE, STATUS, Dropped, Membership
+from trainingkit.cluster.membership.membership import BEGUN, BLOCKED, JOIN_VARIABLE, STATUS, Dropped, Membership
 from trainingkit.cluster.membership.roster import Member, Phase, Policy, Roster
 from trainingkit.cluster.membership.states import WORKER_TRANSITIONS, HostStatus, State
 from trainingkit.cluster.network import Address
@@ -158,6 +158,7 @@ class ElasticWorker:
         download.share_tracker_id(runtime, has_trackers=bool(state.config.trackers))
         self._offer_downloads(runtime)
         self.enter(State.TRAINING)
+        self._elastic.report(BEGUN, True)
         if not self._elastic.host_id:  # otherwise the launcher says how to join
             own = self._membership.member
             self._events.notify(
