@@ -94,8 +94,7 @@ def test_fp16_weights_with_loss_scaling_are_refused(tmp_path):
     assert done.code == 2 and "dtype=torch.float32" in done.stdout + done.stderr
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("codec", ["auto", "all|int4(block=64)"])
+@pytest.mark.parametrize("codec", [pytest.param("auto", marks=pytest.mark.slow), "all|int4(block=64)"])
 def test_a_nearly_full_gpu_admits_a_host_if_the_script_accumulates(tmp_path, codec):
     gpu = {"SIMULATED_CUDA_MEMORY": "66000000"}  # Weights, gradients and moments take 61 MB.
     script = "train(llama(256, 4), per_device_train_batch_size=1, gradient_accumulation_steps=2)"

@@ -12,19 +12,25 @@ from torch import Tensor
 from trainingkit.device.offload import MAX_WINDOW_ELEMENTS
 
 CPU_BATCH_ELEMENTS = 1 << 17
-"""A batch of this size stays in a CPU's cache. On a GPU, a batch is as large as a window of offloaded state."""
+"""A batch of this size stays in a CPU's cache. On a GPU, a batch is at most a window of offloaded state."""
 MIN_MEMBERS = 4
 """Copying a tensor costs more than its own operators, unless this many of its size fit into a batch."""
+MIN_GPU_BATCHES = 16
+"""A batch exists twice, and a script may have left its GPU less free memory than a large part of its model takes."""
 
 
-def batch_elements(member: Tensor) -> int:
-    """Return the size of a full batch on this tensor's device."""
-    return CPU_BATCH_ELEMENTS if member.is_cpu else MAX_WINDOW_ELEMENTS
+def batch_elements(tensors: Sequence[Tensor]) -> int:
+    """Return the size of a full batch of these tensors."""
+    if not tensors or tensors[0].is_cpu:
+        return CPU_BATCH_ELEMENTS
+    share = sum(map(Tensor.numel, tensors)) // MIN_GPU_BATCHES
+    # Dividing a tiny model further would only add operators.
+    return min(MAX_WINDOW_ELEMENTS, max(share, CPU_BATCH_ELEMENTS))
 
 
 def split_into_batches(tensors: Sequence[Tensor]) -> list[slice]:
     """Return consecutive ranges of some tensors on one device."""
-    limit = batch_elements(tensors[0])
+    limit = batch_elements(tensors)
     starts = []
     is_open = False
     room = 0

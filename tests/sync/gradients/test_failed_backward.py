@@ -4,6 +4,7 @@ import pytest
 import torch
 from torch import nn
 
+from support.tensor_meter import TensorMeter
 from trainingkit.sync.gradients.step_ddp import StepDDP, wrap_in_ddp
 
 
@@ -32,3 +33,17 @@ def fail_in_backward(context, failing_layer):
 @pytest.mark.parametrize(("failing_layer", "has_sent_nan"), [(1, True), (0, None)])
 def test_nan_is_sent_only_before_the_last_gradient(pool, failing_layer, has_sent_nan):
     assert pool.run(fail_in_backward, 2, failing_layer) == [has_sent_nan] * 2
+
+
+def measure_sending_nan(context):
+    model = nn.Sequential(*(nn.Linear(32, 32, bias=False) for _ in range(16)))
+    ddp = wrap_in_ddp(model, context.group, bucket_mb=1, kind=StepDDP)
+    with TensorMeter() as meter:
+        ddp.send_nan()
+    assert all(parameter.grad.isnan().all() for parameter in model.parameters())
+    return meter.peak_bytes() / sum(parameter.nbytes for parameter in model.parameters())
+
+
+def test_sending_nan_needs_no_second_copy_of_the_gradients(pool):
+    """The rank has just run out of memory. The meter counts DDP's buckets, which are the first copy."""
+    assert max(pool.run(measure_sending_nan, 2)) < 1.25

@@ -321,6 +321,7 @@ class BucketViews:
         finally:
             for parameter in missing:
                 parameter.grad = None
+        self._batch_elements = batch_elements(parameters)
         self._unhooked = list(self._views)
         self._hooks = contextlib.ExitStack()
         weakref.finalize(self, self._hooks.close)  # The autograd nodes outlive a reducer.
@@ -358,7 +359,7 @@ class BucketViews:
         batch = self._batches[device]
         batch.parameters.append(parameter)
         batch.elements += parameter.numel()
-        if batch.elements >= batch_elements(parameter):
+        if batch.elements >= self._batch_elements:
             self._move(self._batches.pop(device).parameters)
 
     @torch.no_grad()
@@ -420,7 +421,8 @@ class NanGradients(torch.autograd.Function):
     @staticmethod
     def backward(ctx, *_gradients):
         """Return a NaN gradient for each parameter."""
-        return tuple(torch.full_like(parameter, math.nan) for parameter in ctx.saved_tensors)
+        # All of them exist at once, on a rank that may have run out of memory. So each is a view of one element.
+        return tuple(parameter.new_full((), math.nan).expand_as(parameter) for parameter in ctx.saved_tensors)
 
 
 class PythonWarnings(torch.autograd.Function):

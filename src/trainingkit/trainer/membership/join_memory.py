@@ -15,6 +15,7 @@ from trainingkit.cluster.membership.membership import POLL_S
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.units import format_bytes
 from trainingkit.device import is_gpu, peak_allocated_bytes, reserved_bytes, unreserved_bytes
+from trainingkit.sync.batches import batch_elements
 from trainingkit.trainer.session.session import Session
 from trainingkit.trainer.state.train_state import TrainState
 
@@ -47,8 +48,10 @@ class JoinMemory:
     def _needed_bytes(self) -> int:
         """A bound on the growth of the peak. Buckets also exist during forward, as accumulated gradients do."""
         driver = self._state.driver
-        sizes = [each.nbytes for each in self._state.model.parameters() if each.requires_grad]
-        temporary_bytes = max(sizes, default=0)
+        trainable = [each for each in self._state.model.parameters() if each.requires_grad]
+        sizes = [each.nbytes for each in trainable]
+        batch_bytes = batch_elements(trainable) * max((each.itemsize for each in trainable), default=0)
+        temporary_bytes = batch_bytes + max(sizes, default=0)
         if driver.accumulates and not driver.keeps_gradients:
             return temporary_bytes
         return temporary_bytes + sum(sizes)
