@@ -16,21 +16,25 @@ CPU_BATCH_ELEMENTS = 1 << 17
 MIN_MEMBERS = 4
 """Copying a tensor costs more than its own operators, unless this many of its size fit into a batch."""
 MIN_GPU_BATCHES = 16
-"""A batch exists twice, and a script may have left its GPU less free memory than a large part of its model takes."""
+"""The least number of batches for a model on a GPU that a script may have nearly filled."""
+
+
+def full_batch_elements(member: Tensor) -> int:
+    """Return the size of the largest batch on this tensor's device."""
+    return CPU_BATCH_ELEMENTS if member.is_cpu else MAX_WINDOW_ELEMENTS
 
 
 def batch_elements(tensors: Sequence[Tensor]) -> int:
-    """Return the size of a full batch of these tensors."""
-    if not tensors or tensors[0].is_cpu:
-        return CPU_BATCH_ELEMENTS
+    """Return the size of a batch that is also a small part of these tensors, such as a model's parameters."""
+    if not tensors:
+        return 0
     share = sum(map(Tensor.numel, tensors)) // MIN_GPU_BATCHES
     # Dividing a tiny model further would only add operators.
-    return min(MAX_WINDOW_ELEMENTS, max(share, CPU_BATCH_ELEMENTS))
+    return min(full_batch_elements(tensors[0]), max(share, CPU_BATCH_ELEMENTS))
 
 
-def split_into_batches(tensors: Sequence[Tensor]) -> list[slice]:
-    """Return consecutive ranges of some tensors on one device."""
-    limit = batch_elements(tensors)
+def split_into_batches(tensors: Sequence[Tensor], limit: int) -> list[slice]:
+    """Return consecutive ranges of some tensors on one device, with at most `limit` elements or a single tensor."""
     starts = []
     is_open = False
     room = 0

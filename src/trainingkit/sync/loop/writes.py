@@ -21,7 +21,7 @@ from torch import Tensor, nn
 
 from trainingkit.cluster.transfer import combined_digest, tensor_digest
 from trainingkit.device import to_device
-from trainingkit.sync.batches import split_into_batches
+from trainingkit.sync.batches import full_batch_elements, split_into_batches
 from trainingkit.sync.parameters import SUPPORTED_DTYPES
 
 SAMPLE_ELEMENTS = 64
@@ -183,7 +183,11 @@ def _assign_batches(named: Mapping[str, Tensor]) -> list[list[str]]:
         # A buffer that a script adds, such as a mask, must not change how the sums of the parameters are rounded.
         kind = isinstance(tensor, nn.Parameter), tensor.dim(), tensor.shape[1:], tensor.dtype, tensor.device
         groups.setdefault(name if _is_long_vector(tensor) else kind, {})[name] = tensor
-    return [list(group)[span] for group in groups.values() for span in split_into_batches(list(group.values()))]
+    batches = []
+    for group in groups.values():
+        tensors = list(group.values())
+        batches += [list(group)[span] for span in split_into_batches(tensors, full_batch_elements(tensors[0]))]
+    return batches
 
 
 @torch.no_grad()

@@ -30,7 +30,7 @@ from torch.optim import Optimizer
 
 from trainingkit.compat.tensors import flatten_all
 from trainingkit.device import HostCopy, to_device
-from trainingkit.sync.batches import split_into_batches
+from trainingkit.sync.batches import batch_elements, split_into_batches
 
 IGNORED_KEYS = ("params", "param_names", "lr", "initial_lr")
 """The learning rate is recorded separately, and `initial_lr` belongs to the scheduler."""
@@ -185,7 +185,8 @@ def _copy_samples(values: Iterable[Any]) -> list[HostCopy]:
         by_kind.setdefault((tensor.dtype, tensor.device), []).append(tensor)
     copies = []
     for same_kind in by_kind.values():
-        samples = [_sample_batch(same_kind[span], max_count) for span in split_into_batches(same_kind)]
+        spans = split_into_batches(same_kind, batch_elements(same_kind))
+        samples = [_sample_batch(same_kind[span], max_count) for span in spans]
         copies.append(HostCopy(torch.cat(samples)))
     return copies
 
