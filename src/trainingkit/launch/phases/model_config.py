@@ -26,7 +26,7 @@ def with_context(config: Config, *, seq_len: int, trained_len: int, changes: Con
     is_nested = isinstance(config.get("text_config"), dict)
     own = changes.get("text_config", {}) if is_nested else changes
     text = _text_changes(updated, seq_len, trained_len, own) | own
-    longer = updated_config(config, changes | {"text_config": text} if is_nested else text)
+    longer = updated_config(config, (changes | {"text_config": text}) if is_nested else text)
     check_rope_base(longer, text)
     return longer
 

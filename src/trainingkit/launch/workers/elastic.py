@@ -80,7 +80,7 @@ class ElasticJob:
 
     Attributes:
         members: The run's members as this host's workers last reported them. Empty until they have met.
-        has_begun: Whether one of this host's initial workers has finished its setup.
+        has_begun: Whether one of this host's workers has finished its setup.
         joins_late: Whether the workers join running members.
         refusal: Why the script that the workers run cannot admit hosts, or "".
         rejoin_reason: Why the workers were ended so that this host can meet the others again, or "".
@@ -162,7 +162,7 @@ class ElasticJob:
         The result omits workers that dropped out while the run continued.
 
         Args:
-            should_kill: Polled until the workers have met. It returns whether another host has failed to start.
+            should_kill: Returns whether another host has failed to start. It applies until the workers have met.
             on_change: Called after `members` has changed.
             needs_first: Whether the first worker writes the outputs after training, so that only its result counts.
             starts_with_group: Whether `should_kill` applies until `has_begun`, because the setup needs all hosts.

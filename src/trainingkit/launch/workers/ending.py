@@ -294,7 +294,7 @@ def judge_start(end: GroupEnd, *, is_invited: bool) -> Attempt:
     is_stopped = any(result.signal for result in end.results if result)
     if not lost or is_stopped:
         return Attempt(_combine_results(end).verdict)
-    message = f"Lost the connection to {end.names[lost[0]]} during the start. No training is lost."
+    message = f"Lost the connection to {end.names[lost[0]]} during the start."
     if is_invited and lost[0] != 0:
         status = WAITING
         message += "\nRun the same `trainingkit join` command again, there or on another machine."

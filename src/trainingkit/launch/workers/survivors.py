@@ -67,14 +67,14 @@ def run_with_survivors(supervisor: Supervisor, host_of_rank: list[int], job: Ela
             raise
     signal_name = pool.signal.name if pool.signal else None
     attempt = None
-    if starts_with_group and not (job.has_begun or job.rejoin_reason):
-        if signal_name in (None, STOPS_ALL_HOSTS):  # After any other signal, only this host leaves.
-            attempt = _end_start(supervisor, host_of_rank, results, signal_name)
-    elif job.has_one_replica and shares_one_replica():  # No loss leaves a survivor then.
+    if job.has_one_replica and shares_one_replica():  # No loss leaves a survivor then.
         if not results.finished:
             supervisor.group.abort()
         own = HostResult(list(results.outcomes.values()), results.crashed, signal_name)
         attempt = end_together(supervisor, own, host_of_rank)
+    elif starts_with_group and not (job.has_begun or job.rejoin_reason):
+        if signal_name in (None, STOPS_ALL_HOSTS):  # After any other signal, only this host leaves.
+            attempt = _end_start(supervisor, host_of_rank, results, signal_name)
     elif signal_name is None and job.stranded and _can_restart_with_group(supervisor, host_of_rank, job):
         if stranded_hosts.wait_for_all():
             attempt = _end_stranded(supervisor, host_of_rank, job.stranded)

@@ -182,6 +182,7 @@ class ElasticWorker:
         empty = Replica(self._state, {}, self._pretrained, has_optimizer=False)
         replica = load_stored(empty, session.joins) if session.mesh is None else empty
         self.change_members(replica, Phase.READY, time.monotonic())
+        self._elastic.report(BEGUN, True)
 
     def enter(self, state: State) -> None:
         """Change `status`, and tell the launcher of an open run."""
