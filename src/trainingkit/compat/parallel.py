@@ -240,6 +240,11 @@ class ResizableBuffers:
         """Skip the comparison with the inferred shapes."""
 
 
+def skip_preconnection(schedule: Any) -> None:
+    """Keep a new schedule from opening NCCL's channels with a message on its stages' device, which Gloo cannot send."""
+    schedule._p2p_initialized = True
+
+
 def extend_warm_up(schedule: Any) -> None:
     """Let stage i of p in a new `Schedule1F1B` hold 2(p - i) - 1 micro-batches instead of p - i.
 

@@ -23,7 +23,7 @@ from torch.nn.functional import pad
 
 from trainingkit.cluster.messages import broadcast_json
 from trainingkit.codec import Codec
-from trainingkit.compat.parallel import HandshakeOnHost, extend_warm_up
+from trainingkit.compat.parallel import HandshakeOnHost, extend_warm_up, skip_preconnection
 from trainingkit.device import HostCopy, to_device
 from trainingkit.kernels import new_flag
 from trainingkit.kernels.rotation import BLOCK, rotate
@@ -116,6 +116,8 @@ class StageLink:
 
     def run(self, schedule: Any, /, **arguments: Any) -> None:
         """Run a step of a PyTorch schedule whose stages use this link, and complete its sends."""
+        if self.uses_gloo:
+            skip_preconnection(schedule)
         if self._is_slow and self.uses_gloo and isinstance(schedule, Schedule1F1B):
             # Plain 1F1B needs each message as soon as it is sent. One more micro-batch per link hides the transfer.
             extend_warm_up(schedule)
@@ -167,6 +169,8 @@ class CompressedStage(HandshakeOnHost, PipelineStage):
             kwargs["group"] = link.group
         super().__init__(*args, **kwargs)
         self.uses_gloo = link is not None and link.uses_gloo
+        if self.uses_gloo:
+            self.p2p_per_edge = False  # PyTorch would create a group per link in the preconnection, which is skipped.
         self._link = link
         self._format = MessageFormat(codec) if link is None else link.format
         self._incoming: dict[tuple[str, int], list[tuple[torch.Tensor, torch.Tensor]]] = {}
