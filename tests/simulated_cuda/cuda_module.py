@@ -80,6 +80,7 @@ def patch_cuda_module() -> None:
     for name in ("get_rng_state", "set_rng_state"):
         vars(torch.cuda.random)[name] = vars(torch.cuda)[name]
     torch.backends.cudnn.is_acceptable = lambda tensor: False  # Recurrent layers ask this when they move to a GPU.
+    vars(torch._C)["_cuda_clearCublasWorkspaces"] = lambda: None  # Lightning calls this after training.
 
 
 def _device_count() -> int:
