@@ -26,6 +26,7 @@ from trainingkit.sync.auto.levels import (
     stream_level,
     write_change,
 )
+from trainingkit.sync.auto.link_probe import RateProbe
 from trainingkit.sync.auto.measurement import UNKNOWN, Measurement, StepTimer
 from trainingkit.sync.auto.policy import AutoSettings
 from trainingkit.sync.build import build_sync
@@ -75,13 +76,16 @@ def levels_on_a_changing_link(context: Context) -> list[str]:
     """Return the codecs chosen on a simulated link that is slow for five steps, and then very fast."""
     measured: list[Measurement] = []
 
+    def link_rate(*_arguments: object) -> float:
+        return 1e4 if len(measured) <= 5 else 1e11
+
     def fake_measurement_row(seen: Measurement) -> list[float]:
         measured.append(seen)
-        rate = 1e4 if len(measured) <= 5 else 1e11
-        return list(astuple(Measurement(0.01, 0.005, 1.0, 0.0, rate, 0.0, tokens=1.0)))
+        return list(astuple(Measurement(0.01, 0.005, 1.0, 0.0, link_rate(), 0.0, tokens=1.0)))
 
     with pytest.MonkeyPatch.context() as patch, closing(Run(context, "cuda", "auto", auto=SETTINGS)) as run:
         patch.setattr(Measurement, "row", fake_measurement_row)
+        patch.setattr(RateProbe, "measure", link_rate)
         for step in range(15):
             run.backward(step)
             torch.accelerator.synchronize()
