@@ -60,8 +60,10 @@ test-cover test-gpu test-pretrained: JOBS = $(CORES)
 test-cover: $(VENV)/.dev
 	@$(PYTEST) --dist load -m "cover and not (slow or gpu)" $(ARGS)
 
+# test-float8 runs this file. It would skip here for lack of torchao, which --require-gpu forbids.
+FLOAT8_GPU_TESTS := tests/gpu/test_large_model_defaults.py
 test-gpu: $(VENV)/.dev
-	@$(PYTEST) -m "gpu and not slow" --require-gpu $(ARGS)
+	@$(PYTEST) -m "gpu and not slow" --require-gpu --ignore $(FLOAT8_GPU_TESTS) $(ARGS)
 
 # torchao and torchvision stay out of .venv, because transformers would import them in every process, which takes seconds.
 TORCHAO := build/torchao-0.18.0
@@ -72,7 +74,7 @@ $(TORCHAO) $(TORCHVISION): | $(VENV)/.dev
 test-float8: $(VENV)/.dev $(TORCHAO)
 	@PYTHONPATH=$(abspath $(TORCHAO)) $(BIN)/python -m pytest tests/precision/test_formats.py tests/parallel/test_tensor_fp8.py \
 	  -k torchao $(REPORT) $(ARGS)
-	@PYTHONPATH=$(abspath $(TORCHAO)) $(BIN)/python -m pytest tests/gpu/test_large_model_defaults.py -m gpu \
+	@PYTHONPATH=$(abspath $(TORCHAO)) $(BIN)/python -m pytest $(FLOAT8_GPU_TESTS) -m gpu --require-gpu \
 	  $(REPORT) --junitxml=$(DURATIONS)/$@-gpu.xml $(ARGS)
 
 test-torchvision bench-images: $(TORCHVISION)
