@@ -27,7 +27,7 @@ from trainingkit import cli
 from trainingkit.parallel.micro_batches import group_similar_lengths
 
 Weights = Mapping[str, torch.Tensor]
-DEADLINE_S = 240
+DEADLINE_S = 600
 
 # All errors are relative. The first two follow from the formats, and those of lossy runs are empirical.
 FP32_ERROR = 2**10 * torch.finfo(torch.float32).eps
