@@ -130,6 +130,12 @@ def announce_folder(run: RunFolder) -> None:
     print_detail(f"{text}\n  {watch}", brief=f"Live charts: {watch}")
 
 
+def announce_loading() -> None:
+    """Explain the pause before the first step."""
+    text = "The workers load the model and compile uncached kernels, which can take a minute."
+    print_detail(text, brief="Loading the model.")
+
+
 def show_warnings(info: DataInfo) -> None:
     """Print the overview of the data and the warnings, once per host."""
     if find_place().local_rank == 0:

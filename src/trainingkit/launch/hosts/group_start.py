@@ -21,7 +21,7 @@ from trainingkit.core.errors import ConfigError
 from trainingkit.core.logging import print_detail, print_line
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch.checks import announce_folder, has_snapshots, report_changes
+from trainingkit.launch.checks import announce_folder, announce_loading, has_snapshots, report_changes
 from trainingkit.launch.hosts.access import Access, AlreadyTraining
 from trainingkit.launch.hosts.host_group import HostGroup, rank_order, require_reachable
 from trainingkit.launch.hosts.host_record import HostRecord
@@ -193,7 +193,7 @@ def join_late(
 
 
 def _announce_start(recipe: Recipe, group: HostGroup, order: Sequence[int], *, has_host_range: bool) -> None:
-    print_detail("The workers load the model and compile uncached kernels, which can take a minute.")
+    announce_loading()
     if recipe.trackers and order[0] != group.index:
         print_line(f"Note: This host's trackers are not used. Set them on {group.names[order[0]]}, which has rank 0.")
     # A range of hosts sets no minimum of workers, which is what `min_workers = 1` asks for.

@@ -32,7 +32,7 @@ from trainingkit.core.logging import print_detail, print_line
 from trainingkit.core.outcome import Verdict
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.units import format_plural, format_seconds
-from trainingkit.launch.checks import announce_folder, has_snapshots
+from trainingkit.launch.checks import announce_folder, announce_loading, has_snapshots
 from trainingkit.launch.hosts.access import InvitedAccess
 from trainingkit.launch.hosts.continuation import begin_command
 from trainingkit.launch.hosts.host_group import HostGroup
@@ -61,7 +61,6 @@ NEWCOMER_S = 60.0
 MAX_FAILURES = 3
 """After this many failures to join a host or to copy its result, it is ignored for `AVOID_S`."""
 AVOID_S = 600.0
-LOADING = "Loading the model."
 _FailureKey = tuple[str, bool]
 """A host's ID, and whether it has finished. Failures to join it do not count against copying its result."""
 
@@ -276,7 +275,7 @@ class OpenRun:
             print_detail("Another host is starting the run. This host loads at the same time, and then joins it.")
         else:
             self._begin_joining(other)
-        print_detail("The workers load the model and compile uncached kernels, which can take a minute.", brief=LOADING)
+        announce_loading()
         if self._owns_folder:
             outcome.clear(self._run)
         offer = self._offer
