@@ -40,12 +40,12 @@ check: $(VENV)/.dev ## check style, import layers, types and the tests affected 
 	@echo "== pytest";       files=$$($(BIN)/python tests/affected.py); \
 	  [ -z "$$files" ] || $(BIN)/python -m pytest -m "$(UNMARKED)" --for-seconds 25 $$files
 
-CI_PARTS := test-unmarked test-long test-cover test-gpu test-float8 test-torchvision test-pretrained test-oldest docs test-demo acceptance
-test-ci: ## run the tests that CI adds to `make test`, with the list in tests/ci.txt; 40 minutes
+CI_PARTS := test-unmarked test-long test-cover test-gpu test-float8 test-torchvision test-pretrained test-oldest docs acceptance
+test-ci: ## run the tests that CI adds to `make test`, with the list in tests/ci.txt; up to an hour
 	@$(MAKE) --no-print-directory --keep-going --jobs=1 TIER=ci $(CI_PARTS)
 
 # test-long and test-slow together include test-mishaps.
-ALL_PARTS := test $(CI_PARTS) acceptance-scripts test-slow test-versions test-large test-tools
+ALL_PARTS := test $(CI_PARTS) test-demo acceptance-scripts test-slow test-versions test-large test-tools
 test-all: ## run every case that has not yet passed on this source, even if one fails; takes hours
 	@$(MAKE) --no-print-directory --keep-going --jobs=1 PASSED=$(or $(PASSED),build/passed) $(ALL_PARTS)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import multiprocessing
 import os
 from collections.abc import Iterator
 from functools import partial
@@ -37,6 +38,7 @@ class Items(Words, Dataset[dict[str, Any]]):
 
 def train_dataloader(context: Context, folder: str, balance: Any, workers: int, limited: bool) -> list[int]:
     """Train for two epochs of 100 samples in global batches of 16. Return this rank's batch sizes."""
+    multiprocessing.set_forkserver_preload([__name__])  # Each loader worker would otherwise import PyTorch again.
     torch.manual_seed(1)
     model = nn.Sequential(nn.Embedding(16, 8), nn.Linear(8, 16))
     settings = config(step={"accumulate": 2}, balance=balance)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import multiprocessing
 import random
 from collections.abc import Callable, Iterator
 from typing import Any
@@ -134,6 +135,7 @@ def iterate(make: Callable[[], Any], stop: int, saved: Any, *, each: bool = Fals
 
 @pytest.mark.parametrize("kind", KINDS)
 def test_resumed_loader_keeps_the_sample_order(kind: str) -> None:
+    multiprocessing.set_forkserver_preload([__name__])  # Each loader worker would otherwise import PyTorch again.
     whole, _, _ = iterate(KINDS[kind], -1, None)
     assert len(whole) == EPOCHS * LENGTH and whole[:LENGTH] != whole[LENGTH : 2 * LENGTH]
     for stop in STOPS if kind != "workers" else (6,):
