@@ -92,7 +92,7 @@ test-slow: $(VENV)/.dev
 	@$(PYTEST) --dist worksteal -m "gpu and slow" --junitxml=$(DURATIONS)/$@-gpu.xml $(ARGS); code=$$?; \
 	  $(PYTEST) --dist worksteal -m "slow and not (hub or gpu)" $(ARGS) && exit $$code
 
-# Kill, signal and freeze a host at every failpoint, on CPUs and then on simulated GPUs; 50 to 80 minutes.
+# Kill, signal and freeze a host at every failpoint, on CPUs and then on simulated GPUs.
 # ARGS may select cases of only one of the two, and pytest exits with 5 if it finds none.
 MISHAPS := $(addprefix tests/trainer/membership/test_,failpoints.py split_failpoints.py late_hosts.py nccl_failures.py)
 test-mishaps: $(VENV)/.dev
