@@ -241,7 +241,7 @@ class ResizableBuffers:
 
 
 def skip_preconnection(schedule: Any) -> None:
-    """Keep a new schedule from opening NCCL's channels with a message on its stages' device, which Gloo cannot send."""
+    """Skip a new schedule's opening of NCCL's channels. It sends a GPU tensor, which Gloo cannot do."""
     schedule._p2p_initialized = True
 
 
