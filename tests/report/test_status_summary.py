@@ -132,6 +132,19 @@ def test_a_lender_sees_its_share_and_keeps_a_result_that_the_owner_lacks(
     assert re.findall(r"trainingkit (\w+)", shown) == [command]
 
 
+@pytest.mark.parametrize(("flops", "words"), [(1e9, "did 50% of the work in 2 steps"), (None, "took part in 2 steps")])
+def test_a_lender_with_the_second_pipeline_stage_sees_its_share(tmp_path, flops, words):
+    folder = tmp_path / "run"
+    sync = {"mesh": "2 x pipeline"}
+    owner = [start(0, 2, writer="other", sync=sync), *(step(number, flops=flops) for number in (1, 2))]
+    lender = [start(1, 2, writer=writer_id(folder), sync=sync)]
+    lender += [step(number, tokens=0, flops=flops) for number in (1, 2)]
+    run = make_run(folder, {0: owner, 1: lender}, recipe=RECIPE)
+    HostRecord(hosts=2, part="joined").write(run)
+    end(run, 2, at=3)
+    assert f"This machine {words}." in read_status(run).describe()
+
+
 def test_a_launch_job_has_the_same_summary(tmp_path, monkeypatch):
     monkeypatch.setattr("trainingkit.core.run_index.is_active", lambda _: True)
     run = make_run(tmp_path / "run", {0: [start(0, 3, total_steps=None), step(1, 5.5), step(2, 2.1)]}, recipe=None)

@@ -54,7 +54,7 @@ class HostShare:
 
 @dataclass(frozen=True)
 class Contribution:
-    """The number of steps that a machine has taken part in, and its share of their tokens, if that is known."""
+    """The number of steps that a machine has taken part in, and its share of their work, if that is known."""
 
     steps: int
     share: float | None
@@ -107,9 +107,12 @@ def own_contribution(run: RunData, writer: str) -> Contribution | None:
         return None
     # The other hosts' records arrive with each snapshot, so some steps may be incomplete.
     complete = [row for (attempt, _), rows in own_steps.items() if len(rows) == world_sizes[attempt] for row in rows]
-    all_tokens = sum(record.tokens for _, record in complete)
-    own_tokens = sum(record.tokens for is_own, record in complete if is_own)
-    return Contribution(len(own_steps), own_tokens / all_tokens if all_tokens else None)
+    # Ranks that compute the same samples record their tokens only once, but divide their FLOPs.
+    is_split = any("mesh" in start.sync for start in run.starts)
+    work = [(is_own, record.flops if is_split else record.tokens) for is_own, record in complete]
+    all_work = sum(amount for _, amount in work if amount)
+    own_work = sum(amount for is_own, amount in work if is_own and amount)
+    return Contribution(len(own_steps), own_work / all_work if all_work else None)
 
 
 def own_departure(run: RunData, writer: str) -> EventRecord | None:
