@@ -83,7 +83,7 @@ eval = {{ every = 0, first_step = "off" }}
 class Homes:
     """Three hosts whose only owner is the first one. Their links count as slow, so "auto" streams."""
 
-    def __init__(self, hosts, *overrides, is_script=False):
+    def __init__(self, hosts, *overrides, is_script=False, last_host_options=()):
         self.hosts = hosts
         self.points = []
         job = ["homes.toml", "--hosts", "2:3", *settings("run.tune=false", "snapshot.every=0")]
@@ -97,7 +97,7 @@ class Homes:
             (folder / "homes.toml").write_text(RECIPE)
             points.arm("step.begin", 30)
             variables = {"XDG_CACHE_HOME": str(folder / "cache"), failpoints.VARIABLE: str(points.folder)}
-            hosts.start(host, *words, env=variables)
+            hosts.start(host, *words, *(last_host_options if host == 2 else ()), env=variables)
             words = ["join", hosts.expect(0, INVITATION)[1], "--allow-code", "--workers", "1"]
 
     def wait_at(self, host, name):
@@ -145,6 +145,19 @@ def test_others_take_over_the_samples_of_a_late_host_until_it_has_caught_up(host
     assert all(change.event == "join" and change.step < 30 for change in changes(hosts.run(0)))
     tokens = [record.tokens for record in records_of(hosts.run(0), StepRecord) if record.step == 49]
     assert sorted(tokens)[0] == 0 and sum(tokens) == 12
+
+
+@pytest.mark.long
+@pytest.mark.usefixtures("preloaded_trainer")
+def test_the_memory_budget_of_one_lender_gives_all_hosts_the_same_exchange(hosts):
+    homes = Homes(hosts, last_host_options=settings("memory.budget=4GB"))
+    for host in range(3):
+        homes.wait_at(host, "step.begin")
+    homes.resume(0, 1, 2)
+    homes.finish(0, 1, 2)
+
+    assert "Because memory.budget is set, every host sums a shard" in hosts.commands[0].stdout()
+    assert all(change.event == "join" for change in changes(hosts.run(0)))
 
 
 @pytest.mark.long

@@ -219,7 +219,13 @@ def make_replica_sync(
     )
     if parallel is None:
         must_wait = needs_fp32_retries(config, session, has_loss_scale=state.scaler is not None)
-        sync = make(group=session.group, must_wait=must_wait, topology=topology, deadline=deadline)
+        sync = make(
+            group=session.group,
+            must_wait=must_wait,
+            topology=topology,
+            choose_owners=may_choose_owners(state),
+            deadline=deadline,
+        )
         buffer_group = session.group
     else:
         group = parallel.mesh.group("replicate") if parallel.mesh.degrees.replicate > 1 else None
@@ -249,6 +255,7 @@ def make_sync(
     link: Link | None = None,
     shard_two_ranks: bool = False,
     topology: Topology | None = None,
+    choose_owners: bool = False,
     deadline: Deadline | None = None,
 ) -> Sync:
     """Build the synchronizer for a group. All its ranks call this, because they compare their models' shapes.
@@ -258,6 +265,7 @@ def make_sync(
         driver: If it runs user code, which may read and write the weights, "auto" does not hide the exchange.
         must_wait: Whether "auto" must not hide the exchange, because a hidden step cannot be repeated.
         shard_two_ranks: See `agree_on_two_rank_exchange`.
+        choose_owners: See `may_choose_owners`.
     """
     section = config.sync
     local_steps = section.setting.local_steps
@@ -277,7 +285,7 @@ def make_sync(
         timeout_s=section.timeout_s,
         islands=NO_ISLANDS if needs_all_messages else section.islands,
         topology=topology,
-        choose_owners=may_choose_owners(config),
+        choose_owners=choose_owners,
         shard_two_ranks=shard_two_ranks,
         host_replicas=host_replicas,
         deadline=deadline,

@@ -39,7 +39,7 @@ def make_deadline(state: TrainState, session: Session, topology: Topology | None
     if topology.slowest_upload is None or len(topology.training_hosts) < MIN_HOSTS_FOR_OWNERS:
         return None
     # No round can go ahead without an owner, so there must be no other one than the hub.
-    owners = plan_exchange(topology, by_host=True, choose_owners=may_choose_owners(state.config)).owners
+    owners = plan_exchange(topology, by_host=True, choose_owners=may_choose_owners(state)).owners
     if owners != topology.hosts[topology.hub].ranks[:1]:
         return None
     if state.driver.deals_samples and owners != (0,):  # A Trainer's workers follow the messages of rank 0.

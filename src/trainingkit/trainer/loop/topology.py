@@ -13,7 +13,7 @@ from trainingkit.core.exchange_plan import HIERARCHICAL, Traffic, plan_exchange
 from trainingkit.core.topology import Topology
 from trainingkit.sync.auto.levels import PLAIN, Level
 from trainingkit.sync.contract import Sync
-from trainingkit.sync.control import detect_lost_peers
+from trainingkit.sync.control import detect_lost_peers, max_over_ranks
 from trainingkit.sync.footprint import bucket_size_mb
 from trainingkit.sync.parameters import compressed_names, matrix_shapes, trainable_by_name, trainable_elements
 from trainingkit.sync.transport import prefers_host_replicas
@@ -31,9 +31,9 @@ PROBE_BYTES_PER_PARAMETER = 0.5
 """The size of one transfer of the link probe. Two of them are a small part of what a joining host downloads anyway."""
 
 
-def may_choose_owners(config: KitConfig) -> bool:
-    """Return whether only some hosts may own shards of the exchange."""
-    return config.sync.owners == "auto" and not _equal_shards_setting(config)
+def may_choose_owners(state: TrainState) -> bool:
+    """Return whether only some hosts may own shards of the exchange. All ranks agree, after `agree_on_topology`."""
+    return state.config.sync.owners == "auto" and not _equal_shards_setting(state)
 
 
 def journal_prevents_host_replicas(config: KitConfig) -> bool:
@@ -53,11 +53,13 @@ def agree_on_topology(state: TrainState, session: Session, events: Dispatcher) -
     if agent is None or group is None or session.world_size == 1 or state.parallel is not None:
         return None
     size = round(PROBE_BYTES_PER_PARAMETER * trainable_elements(state.model))
-    was_measured = bool(state.link_rates)
+    was_reported = bool(state.link_rates and _equal_shards_setting(state))
+    (any_has_budget,) = max_over_ranks(group, [state.config.memory.budget is not None])
+    state.any_has_budget = bool(any_has_budget)
     with detect_lost_peers():
         topology, state.link_rates = find_topology(group, agent, state.link_rates, transfer_bytes=size)
-    setting = state.config.sync.owners == "auto" and _equal_shards_setting(state.config)
-    if setting and state.link_rates and not was_measured and plan_exchange(topology).has_few_owners:
+    setting = state.config.sync.owners == "auto" and _equal_shards_setting(state)
+    if setting and topology.slowest_upload and not was_reported and plan_exchange(topology).has_few_owners:
         events.defer("sync", f"Because {setting} is set, every host sums a shard, which is slower on these links.")
     return topology
 
@@ -84,7 +86,7 @@ def describe_traffic(state: TrainState, sync: Sync, topology: Topology) -> Traff
         has_islands=details.get("exchange") == HIERARCHICAL,
         by_host=details.get("host_replicas", False),
         shard_two_ranks=state.shard_two_ranks,
-        choose_owners=is_measured and may_choose_owners(state.config),
+        choose_owners=is_measured and may_choose_owners(state),
     )
     embeddings = details.get("embeddings", section.compresses_embeddings)
     elements = trainable_elements(state.model)
@@ -94,16 +96,16 @@ def describe_traffic(state: TrainState, sync: Sync, topology: Topology) -> Traff
         buckets=max(1, round(4 * elements / 2**20 / bucket_size_mb(elements, section.bucket_mb))),
         every=level.period,
         overlaps=level.is_stale or level.tau > 0,
-        choose_owners=may_choose_owners(state.config),
+        choose_owners=may_choose_owners(state),
         level=asdict(level),
     )
 
 
-def _equal_shards_setting(config: KitConfig) -> str:
+def _equal_shards_setting(state: TrainState) -> str:
     """Name a setting that needs equal shards, or return "". The journal stores one shard's message on each rank."""
-    if config.journal.steps != JOURNAL_OFF:
+    if state.config.journal.steps != JOURNAL_OFF:
         return "journal.steps"
-    return "" if config.memory.budget is None else "memory.budget"
+    return "memory.budget" if state.any_has_budget else ""
 
 
 def _message_bytes(state: TrainState, level: Level, *, embeddings: bool) -> int:

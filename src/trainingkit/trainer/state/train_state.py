@@ -111,6 +111,7 @@ class TrainState:
         finish_request: The reason that this rank gave to `kit.request_stop`, or None.
         finish_request_step: The number of completed steps at that call.
         shard_two_ranks: Whether this run uses the sharded exchange even while it has only two ranks.
+        any_has_budget: Whether any of the invited hosts has a `memory.budget`, which each one sets for itself.
         owned_share: The fraction of the gradients that this rank sums, if only some ranks own shards.
         link_rates: The measured links of the invited hosts so far (`cluster.probe.links`).
         save_request: Whether this rank has a pending `kit.request_save`.
@@ -156,6 +157,7 @@ class TrainState:
     finish_request: str | None = None
     finish_request_step: int = 0
     shard_two_ranks: bool = False
+    any_has_budget: bool = False
     owned_share: float | None = None
     link_rates: dict[str, Sequence[float]] = field(default_factory=dict)
     save_request: bool = False
