@@ -23,7 +23,8 @@ from trainingkit.launch.hosts.continuation import describe_origin, joined_run, j
 from trainingkit.launch.hosts.host_record import HostRecord
 from trainingkit.launch.hosts.invitations import InviteOptions, read_saved, save_invitation, saved_path
 from trainingkit.launch.hosts.offer import Offer
-from trainingkit.report.next_step import resume_command
+from trainingkit.launch.hosts.reconnect import reconnects_by_default
+from trainingkit.report.next_step import resume_command, return_command
 
 INVITATION = Invitation(Address("127.0.0.1", 1), bytes(32))
 TIMES = itertools.count(1)
@@ -120,6 +121,26 @@ def test_join_reuses_the_newest_run_folder_unless_the_new_flag_is_given():
     assert joined_run(INVITATION, None, name="next-run-of-the-relay") is None
     with pytest.raises(RunFolderError, match="--folder"):
         joining_folder(offer, InviteOptions(INVITATION, new=True), run.root)
+
+
+def make_joined_run(*overrides):
+    """Return the folder of a host that has joined a run whose hosts must not train apart."""
+    run = make_unfinished_run("joined")
+    save_recipe(run, load_recipe("job.toml", overrides))
+    HostRecord(3, invited=True, part="joined", join_arguments=("team.invite",)).write(run)
+    return run
+
+
+def test_a_host_that_has_left_a_run_with_a_host_count_returns_with_join():
+    run = make_joined_run()
+    assert return_command(run) == "trainingkit join team.invite --folder runs/joined"
+    assert not reconnects_by_default(run)
+
+
+def test_resume_does_not_train_a_joined_host_on_its_own_data_alone():
+    run = make_joined_run("data.per_host=true")
+    assert reconnects_by_default(run)
+    assert resume_command(run) == "trainingkit join team.invite --folder runs/joined"
 
 
 def test_resume_command_of_a_joined_host_is_join():

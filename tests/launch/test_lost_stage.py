@@ -115,7 +115,7 @@ def test_a_new_machine_replaces_a_killed_lora_stage_and_any_host_exports(hosts, 
 
 @pytest.mark.slow
 def test_replacing_a_full_finetune_stage_requires_its_folder_and_matching_settings(hosts, tmp_path, monkeypatch):
-    hosts.begin(FULL)
+    hosts.begin(FULL, "eval.prompt=Hello")
     psutil.Process(hosts.commands[1].process.pid).kill()  # only the launcher
     hosts.expect(0, WAITING)
     assert "--folder COPY" in hosts.accept(2).wait(150).stderr
@@ -125,6 +125,7 @@ def test_replacing_a_full_finetune_stage_requires_its_folder_and_matching_settin
     hosts.accept(2, "--folder=copy")
     hosts.finish(0, 0, 2)
     hosts.expect(2, f"Next: export the model on .* in {re.escape(str(hosts.run(0).root))}")
+    assert ["Sample from the trained" in hosts.commands[host].stdout() for host in (0, 2)] == [True, False]
     hosts.follow(0, "Try it", "--prompt=Hello", "--max-new-tokens=2")
     hosts.check_result(0, monkeypatch)
 

@@ -38,7 +38,7 @@ def leave(run: Path | None = None, *, wait: str = "10min") -> int:
     wait
         How long to wait until this machine has left. With 0s, the command only makes the request.
     """
-    from trainingkit.report.next_step import newest_step, resume_command
+    from trainingkit.report.next_step import newest_step, return_command
     from trainingkit.report.status import read_status
 
     wait_s = parse_seconds(wait, field="--wait")
@@ -49,7 +49,7 @@ def leave(run: Path | None = None, *, wait: str = "10min") -> int:
     if not wait_s:
         return exitcodes.DONE
     if newest_step(folder) is not None and read_status(folder).state != "finished":
-        print_line(f"  to return: {resume_command(folder)}")
+        print_line(f"  to return: {return_command(folder)}")
     print_cleanup_line(folder)
     return exitcodes.DONE
 

@@ -39,6 +39,7 @@ from trainingkit.core.files import short_path
 from trainingkit.core.logging import print_line, set_verbose
 from trainingkit.launch import console
 from trainingkit.launch.workers.program import restart_with_hash_seed
+from trainingkit.report.next_step import join_command
 
 if TYPE_CHECKING:
     from trainingkit.core.runfolder import RunFolder
@@ -143,7 +144,7 @@ def resume(
         raise ConfigError(
             "With other settings, this machine cannot rejoin the run.",
             field="--alone",
-            next_step=f"To train without the others, add --alone. To join them: {_join_command(folder, earlier)}",
+            next_step=f"To train without the others, add --alone. To join them: {join_command(folder)}",
         )
     if new_invitation or (was_connected and not was_joined):
         given = given.completed_by(earlier)
@@ -152,7 +153,7 @@ def resume(
         restart_with_hash_seed("resume", record.hash_seed)
     console.outlive_terminal("resume", detach=detach)
     if was_joined:
-        command = _join_command(folder, earlier)
+        command = join_command(folder)
         print_line(f"Note: With changed settings, this machine trains alone. To join the others instead: {command}")
     elif was_connected and not new_invitation:
         print_line(f"Connecting as before: {given.describe(earlier)}. To train only here, add --alone.")
@@ -233,10 +234,6 @@ class _Connection:
 def _is_unfinished(run: RunFolder) -> bool:
     has_finished = outcome.trained_step(run) > 0 and not run.unfinished.exists()
     return not (has_finished or run.job.is_file() or run_index.is_active(run))
-
-
-def _join_command(run: RunFolder, record: HostRecord) -> str:
-    return shlex.join(["trainingkit", "join", *record.join_arguments, "--folder", short_path(run.root)])
 
 
 def _join_again(run: RunFolder, record: HostRecord, workers: str | None, *, detach: bool) -> int:

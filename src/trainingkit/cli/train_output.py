@@ -40,11 +40,13 @@ from trainingkit.launch.workers.ending import DEPARTED, FINISHED_ELSEWHERE, NOT_
 from trainingkit.launch.workers.supervisor import RunInterrupted, ignore_stop_signals
 from trainingkit.launch.workers.worker_count import with_gpu_split
 from trainingkit.report.next_step import (
+    advice_without_all_shards,
     command_after_training,
     newest_step,
     next_step,
     resume_alone_lines,
     resume_command,
+    return_command,
     stop_others_lines,
 )
 from trainingkit.trainer.memory.check import minimum_memory
@@ -78,7 +80,7 @@ def conclude(run: RunFolder, verdict: Verdict) -> int:
         sys.stderr.write(f"error: {verdict.message}\n")
         return verdict.exit_code
     if verdict.status == DEPARTED:
-        print_line(verdict.message + ("" if verdict.advised else f"\n  to return: {resume_command(run)}"))
+        print_line(verdict.message + ("" if verdict.advised else f"\n  to return: {return_command(run)}"))
         for line in stop_others_lines(run):
             print_line(line)
     elif verdict.exit_code == exitcodes.PREEMPTED:
@@ -178,7 +180,7 @@ def conclude_interrupted(interrupt: RunInterrupted) -> int:
 def sample_lines(run: RunFolder) -> Iterator[str]:
     """Yield a heading and then the model's continuation of `eval.prompt`, if the recipe has one."""
     prompt = toml.read(run.recipe).get("eval", {}).get("prompt") if run.recipe.is_file() else None
-    if not prompt:
+    if not prompt or advice_without_all_shards(run):
         return
     yield "Sample from the trained model:"
     from trainingkit.config.recipe import load_run_recipe

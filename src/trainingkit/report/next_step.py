@@ -20,7 +20,7 @@ def resume_command(run: RunFolder) -> str:
     script = ScriptRecord.read(run)
     if reconnects_by_default(run) and not (script and script.is_launched):
         if record.join_arguments:
-            return shlex.join(["trainingkit", "join", *record.join_arguments, "--folder", folder])
+            return join_command(run)
         return shlex.join(["trainingkit", "resume", folder])
     if record.is_open and record.has_joined:  # `resume` would make a joined host a second hub.
         from trainingkit.launch.hosts.invitations import saved_path
@@ -32,6 +32,21 @@ def resume_command(run: RunFolder) -> str:
             consent = ["--allow-code"] if script else []
             return shlex.join(["trainingkit", "join", str(invitation), "--folder", folder, *listen, *consent])
     return shlex.join(["trainingkit", "resume", own_url(run) or folder, *record.resume_options])
+
+
+def return_command(run: RunFolder) -> str:
+    """Return the shell command with which a host that has left returns to the others, who are still training."""
+    from trainingkit.launch.hosts.host_record import HostRecord
+
+    # With `--hosts`, `resume` would make a joined host a second hub.
+    return join_command(run) if HostRecord.read(run).join_arguments else resume_command(run)
+
+
+def join_command(run: RunFolder) -> str:
+    """Return the shell command that repeats this host's `join` with an invitation."""
+    from trainingkit.launch.hosts.host_record import HostRecord
+
+    return shlex.join(["trainingkit", "join", *HostRecord.read(run).join_arguments, "--folder", short_path(run.root)])
 
 
 def stop_others_lines(run: RunFolder) -> list[str]:
@@ -46,11 +61,11 @@ def stop_others_lines(run: RunFolder) -> list[str]:
 
 def resume_alone_lines(run: RunFolder) -> list[str]:
     """Return a line that shows how to resume a multi-host run on this host alone, or [] if that does not apply."""
-    from trainingkit.launch.hosts.host_record import HostRecord, is_model_parallel
+    from trainingkit.launch.hosts.host_record import HostRecord, has_data_per_host, is_model_parallel
 
     if "--hosts" not in HostRecord.read(run).resume_options or newest_step(run) is None or not run.recipe.is_file():
         return []
-    if is_model_parallel(run) or toml.read(run.recipe).get("data", {}).get("per_host"):
+    if is_model_parallel(run) or has_data_per_host(run):
         return []
     return [f"  or alone:  trainingkit resume {shlex.quote(short_path(run.root))}"]
 
@@ -64,7 +79,7 @@ def command_after_training(run: RunFolder) -> str:
 
     recipe = toml.read(run.recipe) if run.recipe.is_file() else {}
     folder = shlex.quote(own_url(run) or short_path(run.root))  # The local folder may vanish with this machine.
-    if advice := _advice_without_all_shards(run):
+    if advice := advice_without_all_shards(run):
         return advice
     if recipe.get("model", {}).get("kind") == "python":
         return f"trainingkit eval {folder}"
@@ -74,7 +89,7 @@ def command_after_training(run: RunFolder) -> str:
     return f"{export}\nTry it: trainingkit chat {folder}" if generates else export
 
 
-def _advice_without_all_shards(run: RunFolder) -> str:
+def advice_without_all_shards(run: RunFolder) -> str:
     """Return advice on obtaining the complete model, or "" if this host already has all of its shards."""
     from trainingkit.launch.hosts.host_record import is_model_parallel
 

@@ -206,6 +206,11 @@ class ScriptRecord:
             write_atomic(run.script, json.dumps(asdict(self)))
 
 
+def has_data_per_host(run: RunFolder) -> bool:
+    """Return whether a run's stored recipe sets `data.per_host`."""
+    return run.recipe.is_file() and bool(toml.read(run.recipe).get("data", {}).get("per_host"))
+
+
 def is_model_parallel(run: RunFolder) -> bool:
     """Return whether a run's stored recipe uses sharding, tensor parallelism or pipeline parallelism."""
     section = toml.read(run.recipe).get("parallel", {}) if run.recipe.is_file() else {}

@@ -14,7 +14,7 @@ from trainingkit.core import run_index
 from trainingkit.core.errors import ConfigError, RunFolderError
 from trainingkit.core.files import short_path
 from trainingkit.core.runfolder import RunFolder
-from trainingkit.launch.hosts.host_record import HostOptions, HostRecord
+from trainingkit.launch.hosts.host_record import HostOptions, HostRecord, has_data_per_host
 from trainingkit.launch.hosts.invitations import AUTO, read_saved, saved_path, write_invitation
 
 RENEWAL_NOTICE = "The earlier invitation no longer works. Send the new one to the machines that stay."
@@ -24,12 +24,13 @@ def reconnects_by_default(run: RunFolder) -> bool:
     """Return whether `resume` without options connects the run again, instead of continuing on this host alone.
 
     A run with `--hosts` continues alone, because a script that resumes it must not wait for other hosts. A finished run
-    no longer has its invitation.
+    no longer has its invitation. With `data.per_host`, a joined host always returns, because it lacks the others' data.
     """
     record = HostRecord.read(run)
     is_unfinished = saved_path(run.root.resolve()).is_file()
     has_route = bool(record.join_arguments) or record.part == "first"
-    return has_route and record.is_open and record.hosts > 1 and is_unfinished
+    needs_others = record.has_joined and has_data_per_host(run)
+    return has_route and (record.is_open or needs_others) and record.hosts > 1 and is_unfinished
 
 
 def with_earlier_invitation(options: HostOptions, run: RunFolder, *, resuming: bool) -> tuple[HostOptions, Path | None]:
