@@ -7,6 +7,7 @@ from dataclasses import replace
 
 import pytest
 
+from support.shared_files import TOKEN
 from trainingkit.cli.host_options import hide_invitation, parse_host_options, parse_join_target
 from trainingkit.cluster.network import Address
 from trainingkit.cluster.tunnel.invitation import INVITATION_VARIABLE, Invitation
@@ -53,6 +54,7 @@ def test_public_address_is_read_from_cloud_provider_environment_variables(enviro
         ("train --hosts 2 --trusted-network --share-data", "`--share-data` needs an invitation"),
         ("train --hosts 2 --trusted-network --public 127.0.0.1:1", "`--public` needs an invitation"),
         ("train --hosts 2 --invite --public 127.0.0.1:1 --listen :0", "fixed port"),
+        (f"train --hosts 2 --trusted-network --listen 127.0.0.1:0 --set name={TOKEN}", "would receive a Hugging Face"),
         ("join ./missing", "cannot be read"),
         ("join", "No invitation or address"),
         ("join INVITE", "No invitation or address"),

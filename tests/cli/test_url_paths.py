@@ -14,6 +14,7 @@ from trainingkit.cli import main
 from trainingkit.config.outputs import check_output_paths
 from trainingkit.config.recipe import load_kit_config, load_recipe, load_run_recipe
 from trainingkit.config.saved import save_recipe
+from trainingkit.core.bucket_state import working_folder
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import check_local_path
 from trainingkit.core.runfolder import RunFolder
@@ -122,6 +123,17 @@ def test_run_refuses_a_url_that_is_ambiguous_or_secret(url: str, capsys: pytest.
             main(words)
         assert ended.value.code == 2 and "hunter2" not in "".join(capsys.readouterr())
     assert not list(Path().iterdir())
+
+
+def test_a_bucket_receives_no_new_credential_in_the_recipe() -> None:
+    tracker = 'trackers=[{kind = "mlflow", uri = "https://me:hunter22@tracker.invalid"}]'
+    recipe = load_recipe(TINY, [tracker])
+    check_output_paths(recipe, RunFolder(Path("local").absolute()))
+    run = RunFolder(working_folder("s3://bucket/run").absolute())
+    with pytest.raises(ConfigError, match="a password in a URL") as caught:
+        check_output_paths(recipe, run)
+    assert "hunter22" not in str(caught.value)
+    check_output_paths(recipe, store_run(str(run.root), tracker))
 
 
 def test_a_tracking_server_may_have_a_url() -> None:

@@ -40,6 +40,13 @@ def test_file_with_a_credential_is_withheld_and_named(gate, tmp_path, capsys, na
     assert (name in capsys.readouterr().out) != is_sent
 
 
+@pytest.mark.parametrize("text", [f"--token {TOKEN}", "--db postgresql://me:hunter22@db.invalid/runs"])
+def test_arguments_with_a_credential_are_refused(gate, text):
+    gate.require_text("--db postgresql://db.invalid:5432/runs --eos_token </s>", "the arguments")
+    with pytest.raises(ConfigError, match="in the arguments"):
+        gate.require_text(text, "the arguments")
+
+
 def test_file_is_searched_again_after_a_change_and_at_its_end(gate, tmp_path):
     write(tmp_path, {"log": ""})
     assert gate.admits(tmp_path / "log")

@@ -8,7 +8,10 @@ from pathlib import Path
 from trainingkit.config.local_settings import input_paths
 from trainingkit.config.saved import resolved_text
 from trainingkit.config.schema import KitConfig
+from trainingkit.core.bucket_state import own_url
+from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import check_local_path
+from trainingkit.core.gate import Gate
 from trainingkit.core.output_paths import check_new_run_folder, check_output_file
 from trainingkit.core.runfolder import RunFolder
 from trainingkit.core.section import choose
@@ -16,7 +19,7 @@ from trainingkit.trackers import TRACKERS
 
 
 def check_output_paths(config: KitConfig, run: RunFolder | None = None) -> None:
-    """Raise `ConfigError` if a tracker's folder is a URL.
+    """Raise `ConfigError` if a tracker's folder is a URL, or if a bucket would receive a credential.
 
     A new run's folder must also hold none of the user's files under the names that a run writes.
 
@@ -27,9 +30,25 @@ def check_output_paths(config: KitConfig, run: RunFolder | None = None) -> None:
         run = RunFolder(config.run.folder)
     if run is not None:
         check_new_run_folder(run, field="run.folder")
+        _refuse_credential_in_bucket(config, run)
     for table in config.trackers:
         for key, path in choose(TRACKERS, table, field="trackers").output_paths().items():
             check_local_path(path, field=f"trackers.{key}")
+
+
+def _refuse_credential_in_bucket(config: KitConfig, run: RunFolder) -> None:
+    url = own_url(run)
+    if url is None:
+        return
+    gate = Gate()
+    kind = gate.find_credential(repr(config.model_dump(mode="json")))
+    # Refusing to resume would not take back a credential that the bucket already has.
+    if not kind or (run.recipe.is_file() and gate.find_credential(run.recipe.read_text(encoding="utf-8"))):
+        return
+    raise ConfigError(
+        f"The recipe holds {kind}, and would be uploaded to {url}.",
+        next_step="Remove it, and set a variable such as HF_TOKEN or MLFLOW_TRACKING_URI instead.",
+    )
 
 
 def check_json_output(path: Path | None, recipe_name: str, recipe: KitConfig) -> None:

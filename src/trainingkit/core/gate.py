@@ -55,7 +55,7 @@ _SETTINGS_FORMATS = (
         rb"[\w+][\w./+-]{11,512}+(?![(\[])",
     ),
 )
-"""These have no fixed prefix, so they apply only to small files that are no tables."""
+"""These have no fixed prefix, so they apply only to settings, and to small files that are no tables."""
 MAX_SETTINGS_BYTES = 1 << 16
 _CREDENTIAL_PATH = re.compile(
     r"/(\.env(rc|\.(?!example|sample|template)[^/]+)?|\.netrc|\.pypirc|\.git-credentials|kaggle\.json"
@@ -124,8 +124,12 @@ class Gate:
 
     def require_text(self, text: str, place: str) -> None:
         """Raise `ConfigError` if a text holds a credential. `place` names the text in the error."""
-        for kind, _ in _search(os.fsencode(text), self._patterns):
+        if kind := self.find_credential(text):
             raise _refusal(kind, place)
+
+    def find_credential(self, text: str) -> str:
+        """Return the kind of the first credential in a text of settings or arguments, or ""."""
+        return next((kind for kind, _ in _search(os.fsencode(text), self._patterns + _SETTINGS_FORMATS)), "")
 
     def redact(self, content: bytes) -> bytes:
         """Mask the credentials in a log or a record, and keep its length."""

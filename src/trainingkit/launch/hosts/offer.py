@@ -397,9 +397,9 @@ def name_recipe(recipe: Recipe, host_name: str) -> str:
 
 def inputs_to_share(recipe: Recipe, invite: InviteOptions | None) -> dict[str, Path]:
     """Return the inputs that `--share-data` and `--share-model` select, and say what other hosts will lack."""
+    Gate().require_text(repr(shared_table(recipe)), "the recipe")  # A trusted network gets the recipe too.
     if invite is None:
         return {}
-    Gate().require_text(repr(shared_table(recipe)), "the recipe")
     data = data_inputs(shared_table(recipe))
     model = model_inputs(shared_table(recipe))
     if invite.share_model:
