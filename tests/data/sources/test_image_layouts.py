@@ -138,6 +138,25 @@ def test_layouts_without_a_validation_split(layout):
     assert corpus.info.loss.unusable == 0 and holds_images(".")
 
 
+@pytest.mark.parametrize("source", [AutoData, ImagesData])
+@pytest.mark.parametrize(("table", "separator"), [("labels.csv", ","), ("labels.txt", " ")])
+def test_a_label_table_in_another_encoding_needs_its_name(source, table, separator):
+    names = ("kış", "kuş", "kığ")
+    write_images("images/{n}.png", TRAIN)
+    write(table, "".join(f"{n}.png{separator}{names[n % 3]}\n" for n in TRAIN).encode("cp1254"))
+    with pytest.raises(DataError) as caught:
+        source(path=".").open()
+    assert caught.value.field == "data.encoding"
+    corpus = source(path=".", encoding="cp1254").open()
+    assert set.union(*read(corpus, lambda number: names[number % 3])) == set(TRAIN)
+
+
+def test_notes_in_another_encoding_do_not_hide_the_label_table():
+    table_without_header()
+    write("notes.txt", "Fotoğraflar kış için\n".encode("cp1254"))
+    assert set.union(*read(ImagesData(path=".").open())) == set(TRAIN)
+
+
 def follow_advice():
     """Open the data with the option that its error ends with."""
     with pytest.raises(DataError) as caught:

@@ -31,10 +31,11 @@ LABEL_ADVICE = (
 
 @dataclass(frozen=True)
 class LabelSettings:
-    """The settings `data.labels` and `data.label_column`."""
+    """The settings `data.labels`, `data.label_column` and `data.encoding`."""
 
     table: str | None = None
     column: str | None = None
+    encoding: str = "utf-8"
 
 
 def list_folder(
@@ -111,7 +112,9 @@ def _label_images(files: Sequence[DataFile], settings: LabelSettings) -> tuple[l
         for image in part
     }
     splits = {image.name: kinds[name] for name, part in parts.items() for image in part}
-    labels = find_labels(files, splits, wanted, settings.table, settings.column) if wanted else Labels()
+    if not wanted:
+        return in_folders, Labels()
+    labels = find_labels(files, splits, wanted, settings.table, settings.column, settings.encoding)
     if not labels.by_image:
         return in_folders, labels
 

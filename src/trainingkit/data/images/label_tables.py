@@ -15,7 +15,7 @@ from trainingkit.core.errors import DataError
 from trainingkit.core.units import format_names
 from trainingkit.data.files import DataFile
 from trainingkit.data.rows import is_table, read_rows
-from trainingkit.data.rows.row import TableError
+from trainingkit.data.rows.row import TableError, read_lines
 from trainingkit.data.splits import is_held_out_split, is_split_name, is_test_split
 
 FROM_NAMES = "names"
@@ -55,13 +55,14 @@ def find_labels(
     wanted: Collection[str],
     table: str | None,
     column: str | None,
+    encoding: str,
 ) -> Labels:
     """Read the labels of the `wanted` images.
 
     Args:
         files: All files of the dataset.
         images: The name of each image, with the split of its folder.
-        table, column: The settings `data.labels` and `data.label_column`.
+        table, column, encoding: The settings `data.labels`, `data.label_column` and `data.encoding`.
 
     Raises:
         DataError: If a table is unclear about an image or about its columns, or tables contradict each other.
@@ -75,9 +76,9 @@ def find_labels(
         if None not in splits and _split_of(file) not in {None, *splits}:
             continue  # ImageNet's tables of training images have over a million rows.
         try:
-            rows = _read_table(file)
-        except TableError:
-            if table is not None:
+            rows = _read_table(file, encoding)
+        except TableError as error:
+            if table is not None or (error.field == "data.encoding" and _names_images(file, images, index)):
                 raise
             continue  # It may be any other file. Images that stay without a label are reported.
         _add_table(labels, _Table(file, rows, images, index), wanted, column)
@@ -119,10 +120,20 @@ def _candidates(files: Sequence[DataFile], index: Collection[str], table: str | 
     return [file for file in tables if "submission" not in file.name.lower() and file.path.stem not in index]
 
 
-def _read_table(file: DataFile) -> list[dict[str, Any]]:
+def _names_images(file: DataFile, images: Mapping[str, str | None], index: Mapping[str, list[str]]) -> bool:
+    """Return whether a file in an unknown encoding is a table of these images. Latin-1 decodes any byte."""
+    try:
+        table = _Table(file, _read_table(file, "latin-1"), images, index)
+    except TableError:
+        return False
+    column = table.file_column()
+    return column is not None and any(table.matches(row.get(column)) for row in table.rows)
+
+
+def _read_table(file: DataFile, encoding: str) -> list[dict[str, Any]]:
     if is_table(file.path):
-        return [row.values for row in read_rows(file.path)]
-    lines = file.path.read_text(encoding="utf-8-sig", errors="replace").splitlines()
+        return [row.values for row in read_rows(file.path, encoding=encoding)]
+    lines = read_lines(file.path, encoding)
     cells = (line.split("\t") if "\t" in line else line.rsplit(maxsplit=1) for line in lines)
     return [{"file": each[0], "label": each[1]} for each in cells if len(each) > 1]
 

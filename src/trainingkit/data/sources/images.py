@@ -18,7 +18,7 @@ from trainingkit.data.images.labeled import open_listing
 from trainingkit.data.images.pixels import import_pillow
 from trainingkit.data.images.settings import ImageSettings
 from trainingkit.data.images.webdataset import holds_image_shards, list_shards
-from trainingkit.data.registry import SOURCES, FileSection
+from trainingkit.data.registry import SOURCES, Encoding, FileSection
 
 EXPECTED_LAYOUT = "a folder of images or of IDX files, or WebDataset shards"
 
@@ -42,6 +42,7 @@ class ImagesData(ImageSettings, FileSection):
     label_column: str | None = Field(
         default=None, description="column of a table with the class, or its extension or JSON key in a shard"
     )
+    encoding: Encoding = "utf-8"
 
     def open(self) -> Corpus:
         """Read IDX files, or list the images, which are decoded on access.
@@ -70,7 +71,7 @@ class ImagesData(ImageSettings, FileSection):
                 folder.name, files, share=share, validation_path=self.validation_path, label_column=self.label_column
             )
         elif folder.is_dir():
-            settings = LabelSettings(self.labels, self.label_column)
+            settings = LabelSettings(self.labels, self.label_column, self.encoding)
             listing = list_folder(folder, files, settings, share=share, held_out=self._validation_folder())
         else:
             raise missing_path_error(self.path, "data.path", EXPECTED_LAYOUT)
