@@ -169,6 +169,12 @@ def test_incompatible_features_disable_block_compilation(override: str, said: st
     assert (said is None and obstacle is None) or said in str(obstacle)
 
 
+def test_a_deterministic_run_on_a_gpu_has_no_compile_trial(tmp_path: Path) -> None:
+    first = first_batch(tmp_path, "model.layers=2", "run.deterministic=true")
+    on_gpu = dataclasses.replace(first, session=dataclasses.replace(first.session, device=torch.device("cuda")))
+    assert compiled_blocks.CompiledBlocks(on_gpu).obstacle() == "run.deterministic is set"
+
+
 def test_missing_compiler_disables_compilation(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("CXX", " ")  # set and empty: the usual one
     assert "( )" not in str(compiled_blocks.CompiledBlocks(first_batch(tmp_path, "model.layers=2")).obstacle())

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Any
 
 from trainingkit.core.logging import LOG
+from trainingkit.device import is_gpu
 from trainingkit.models.speedups import COMPILE, TALLY
 from trainingkit.parallel.activation_checkpointing import disable_kv_cache
 from trainingkit.trainer.tuning.choose import RUN_CHOICES
@@ -36,6 +37,8 @@ class CompiledBlocks:
         first = self._first
         if first.recipe.run.compile != "auto":
             return f"run.compile is '{first.recipe.run.compile}'"
+        if first.recipe.run.deterministic and is_gpu(first.session.device):  # See `will_compile`.
+            return "run.deterministic is set"
         return compile_obstacle(first.recipe, first.session, first.model)
 
     def choice(self) -> Choice:
