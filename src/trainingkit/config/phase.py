@@ -25,7 +25,7 @@ class PhaseSection(Section):
     step: int | None = Field(default=None, ge=0, description="its snapshot; set by `--step`; default: the newest")
     snapshot_time: float | None = Field(default=None, description="identifies that snapshot; `train` records it")
     continues_data: bool | None = Field(
-        default=None, description="start at the snapshot's data position; default: if the samples are the same"
+        default=None, description="start at the snapshot's data position; default: with the same samples and seed"
     )
     earlier_sources: list[int] | None = Field(
         default=None, description="each source's number in the earlier run, or -1 for a new one; `train` records it"

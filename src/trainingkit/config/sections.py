@@ -195,7 +195,7 @@ class BatchSection(GlobalBatchSection):
         description="background threads that divide a batch's samples among them; 'auto': one, and for images more "
         "while training has to wait, up to one per core",
     )
-    depth: int = Field(default=4, ge=1, description="batches read ahead")
+    depth: int = Field(default=4, ge=1, description="the most batches that are read ahead")
 
     @property
     def has_size(self) -> bool:

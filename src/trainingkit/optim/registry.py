@@ -44,7 +44,7 @@ class ScheduleSection(Section):
     )
     average_weights: bool | None = Field(
         default=None,
-        description="end with a moving average of the weights; default: only with data.augment = 'photos'",
+        description="end with a moving average of the weights; default: with data.augment = 'photos' and fp32 states",
     )
 
     def warmup(self, total: int) -> int:

@@ -11,7 +11,6 @@ stay in the model's default format. The exception is a frozen head on a GPU that
 
 `compute = "loss-rate"` is a published rule that uses bf16 while the loss changes quickly, and fp16 while it changes
 slowly. The rate of change says nothing about whether values fit a format, so `"auto"` measures that directly.
-docs/guides/speed.md compares the two.
 """
 
 from __future__ import annotations

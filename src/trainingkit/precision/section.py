@@ -31,8 +31,8 @@ class PrecisionSection(Section):
     )
     auto_fp16: bool = Field(
         default=True,
-        description="with 'auto' on GPUs without bf16: start the whole model in fp16; false starts it in fp32 and "
-        "moves single linear layers to fp16",
+        description="with 'auto' on GPUs without bf16: start the whole model in fp16, if every step can be "
+        "repeated; false, the default of `attach`, starts it in fp32 and moves single linear layers to fp16",
     )
     least_db: float = Field(
         default=27.0, gt=0, description="with 'auto': minimum signal-to-noise ratio of a layer's format, in dB"

@@ -46,7 +46,7 @@ class SyncSection(Section):
     embeddings: bool | None = Field(
         default=None,
         description="also compress embeddings and the output head, which are otherwise sent in bf16; default: only "
-        "with 'auto'",
+        "with 'auto' and stream",
     )
     adaptive: bool = Field(
         default=False,

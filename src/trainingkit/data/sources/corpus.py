@@ -60,7 +60,7 @@ class CorpusData(HubDatasetSection):
     )
     seq_len: int = Field(default=256, ge=2, description="tokens per sample")
     validation_share: float | None = Field(
-        default=None, gt=0, lt=1, description="fraction held out; default: 5%, up to 20 MB"
+        default=None, gt=0, lt=1, description="fraction held out; default: 5%, up to 20 MB, or 4 MB of streamed text"
     )
     text_column: str | None = Field(default=None, description="column to read from tables; default: detected")
     tokenizer: str | None = Field(default=None, description="folder or Hub name; default: train a byte-level BPE")
