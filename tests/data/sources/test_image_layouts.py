@@ -151,9 +151,12 @@ def test_a_label_table_in_another_encoding_needs_its_name(source, table, separat
     assert set.union(*read(corpus, lambda number: names[number % 3])) == set(TRAIN)
 
 
-def test_notes_in_another_encoding_do_not_hide_the_label_table():
+@pytest.mark.parametrize(
+    ("name", "text"), [("notes.txt", "Fotoğraflar kış için\n"), ("credits.csv", "file,source\n0.png,kış arşivi\n")]
+)
+def test_other_files_in_another_encoding_do_not_hide_the_label_table(name, text):
     table_without_header()
-    write("notes.txt", "Fotoğraflar kış için\n".encode("cp1254"))
+    write(name, text.encode("cp1254"))
     assert set.union(*read(ImagesData(path=".").open())) == set(TRAIN)
 
 

@@ -72,16 +72,21 @@ def find_labels(
     index = _index_by_name(images)
     labels = Labels()
     splits = {images[name] for name in wanted}
+    encoding_error = None
     for file in _candidates(files, index, table):
         if None not in splits and _split_of(file) not in {None, *splits}:
             continue  # ImageNet's tables of training images have over a million rows.
         try:
             rows = _read_table(file, encoding)
         except TableError as error:
-            if table is not None or (error.field == "data.encoding" and _names_images(file, images, index)):
+            if table is not None:
                 raise
+            if error.field == "data.encoding" and _names_images(file, images, index):
+                encoding_error = error
             continue  # It may be any other file. Images that stay without a label are reported.
         _add_table(labels, _Table(file, rows, images, index), wanted, column)
+    if encoding_error is not None and any(name not in labels.by_image for name in wanted):
+        raise encoding_error
     return labels
 
 
