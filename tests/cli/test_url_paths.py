@@ -134,6 +134,8 @@ def test_a_bucket_receives_no_new_credential_in_the_recipe() -> None:
         check_output_paths(recipe, run)
     assert "hunter22" not in str(caught.value)
     check_output_paths(recipe, store_run(str(run.root), tracker))
+    with pytest.raises(ConfigError, match="a password in a URL"):
+        check_output_paths(load_recipe(TINY, [tracker.replace("hunter22", "hunter33")]), run)
 
 
 def test_a_tracking_server_may_have_a_url() -> None:

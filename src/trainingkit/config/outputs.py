@@ -8,6 +8,7 @@ from pathlib import Path
 from trainingkit.config.local_settings import input_paths
 from trainingkit.config.saved import resolved_text
 from trainingkit.config.schema import KitConfig
+from trainingkit.core import toml
 from trainingkit.core.bucket_state import own_url
 from trainingkit.core.errors import ConfigError
 from trainingkit.core.files import check_local_path
@@ -40,15 +41,13 @@ def _refuse_credential_in_bucket(config: KitConfig, run: RunFolder) -> None:
     url = own_url(run)
     if url is None:
         return
-    gate = Gate()
-    kind = gate.find_credential(repr(config.model_dump(mode="json")))
     # Refusing to resume would not take back a credential that the bucket already has.
-    if not kind or (run.recipe.is_file() and gate.find_credential(run.recipe.read_text(encoding="utf-8"))):
-        return
-    raise ConfigError(
-        f"The recipe holds {kind}, and would be uploaded to {url}.",
-        next_step="Remove it, and set a variable such as HF_TOKEN or MLFLOW_TRACKING_URI instead.",
-    )
+    stored = run.recipe.read_bytes() if run.recipe.is_file() else b""
+    if kind := Gate().find_credential(toml.dump(config.model_dump(mode="json")), sent=stored):
+        raise ConfigError(
+            f"The recipe holds {kind}, and would be uploaded to {url}.",
+            next_step="Remove it, and export a variable such as HF_TOKEN or MLFLOW_TRACKING_URI instead.",
+        )
 
 
 def check_json_output(path: Path | None, recipe_name: str, recipe: KitConfig) -> None:

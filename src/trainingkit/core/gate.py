@@ -127,9 +127,13 @@ class Gate:
         if kind := self.find_credential(text):
             raise _refusal(kind, place)
 
-    def find_credential(self, text: str) -> str:
-        """Return the kind of the first credential in a text of settings or arguments, or ""."""
-        return next((kind for kind, _ in _search(os.fsencode(text), self._patterns + _SETTINGS_FORMATS)), "")
+    def find_credential(self, text: str, *, sent: bytes = b"") -> str:
+        """Return the kind of a credential that is in a text of settings or arguments but not in `sent`, or ""."""
+        content = os.fsencode(text)
+        for kind, (start, end) in _search(content, self._patterns + _SETTINGS_FORMATS):
+            if content[start:end] not in sent:
+                return kind
+        return ""
 
     def redact(self, content: bytes) -> bytes:
         """Mask the credentials in a log or a record, and keep its length."""
