@@ -134,7 +134,7 @@ class Lobby:
             are_loading = _command_of(offer) != DOCTOR and len(self._names) >= hosts - 1
             if time.monotonic() > deadline and not are_loading:
                 raise self._timeout_error(hosts)
-            status = self._waiting_message(hosts, _TASKS[_command_of(offer)])
+            status = self._waiting_message(hosts, _TASKS[_command_of(offer)], is_limit=0 < min_hosts < hosts)
             if is_enough:
                 status += f" Training starts without them after {format_seconds(last_call_s)}; they can join later."
             if len(self._ready) < hosts - 1 and (status != shown or time.monotonic() - shown_at > REMINDER_S):
@@ -231,11 +231,13 @@ class Lobby:
         if channel in self._names:
             self._notify(f"{self._names.pop(channel)} {reason}")
 
-    def _waiting_message(self, hosts: int, task: str) -> str:
+    def _waiting_message(self, hosts: int, task: str, *, is_limit: bool) -> str:
         awaited = [f"{name} to {task}" for each, name in self._names.items() if each not in self._ready]
         missing = hosts - 1 - len(self._names)
-        if missing > 0:
-            awaited.append(f"{missing} more {'host' if missing == 1 else 'hosts'} to join")
+        if missing == 1:
+            awaited.append("1 more host to join")
+        elif missing > 1:
+            awaited.append(f"{'up to ' if is_limit else ''}{missing} more hosts to join")
         return f"Waiting for {', and for '.join(awaited)}."
 
 
