@@ -180,7 +180,7 @@ def conclude_interrupted(interrupt: RunInterrupted) -> int:
 def sample_lines(run: RunFolder) -> Iterator[str]:
     """Yield a heading and then the model's continuation of `eval.prompt`, if the recipe has one."""
     prompt = toml.read(run.recipe).get("eval", {}).get("prompt") if run.recipe.is_file() else None
-    if not prompt or advice_without_all_shards(run):
+    if not prompt or advice_without_all_shards(run):  # Only a host with the whole model can generate.
         return
     yield "Sample from the trained model:"
     from trainingkit.config.recipe import load_run_recipe

@@ -75,7 +75,7 @@ class FileSection(DataSection):
         min_length=1,
         description="validation data in the format of `path`; nothing is then held out",
     )
-    skip_unusable: bool = Field(default=False, description="skip unusable data, also if over 2% of it is")
+    skip_unusable: bool = Field(default=False, description="skip unusable data, even if it exceeds 2%")
     truncate: bool = Field(default=False, description="cut rows that are too long, also if over 2% of them are")
 
     @model_validator(mode="after")

@@ -46,7 +46,8 @@ class HfData(AugmentationSettings, HubDatasetSection):
     seq_len: int | None = Field(
         default=None,
         ge=2,
-        description="maximum tokens per sample; default: 256 for running text, and what fits for rows",
+        description="maximum tokens per sample; default: 256 for running text, and for rows what fits the model's "
+        "context and the memory",
     )
     mean: list[float] = Field(
         default=[0.5], min_length=1, description="for image normalization: one value, or one per channel"

@@ -40,7 +40,8 @@ class TextData(FileSection):
     seq_len: int | None = Field(
         default=None,
         ge=2,
-        description="maximum tokens per sample; default: 256 for running text, and what fits for rows",
+        description="maximum tokens per sample; default: 256 for running text, and for rows what fits the model's "
+        "context and the memory",
     )
     validation_share: float = Field(default=0.05, gt=0, lt=1, description="fraction held out for validation")
     text_column: str | None = Field(default=None, description="column to read from tables; default: detected")

@@ -24,7 +24,8 @@ def reconnects_by_default(run: RunFolder) -> bool:
     """Return whether `resume` without options connects the run again, instead of continuing on this host alone.
 
     A run with `--hosts` continues alone, because a script that resumes it must not wait for other hosts. A finished run
-    no longer has its invitation. With `data.per_host`, a joined host always returns, because it lacks the others' data.
+    no longer has its invitation. With `data.per_host`, a host that has joined by invitation returns in any case. It
+    cannot tell whether the run has `--hosts`, and the first host may be waiting for its data.
     """
     record = HostRecord.read(run)
     is_unfinished = saved_path(run.root.resolve()).is_file()

@@ -53,6 +53,7 @@ def agree_on_topology(state: TrainState, session: Session, events: Dispatcher) -
     if agent is None or group is None or session.world_size == 1 or state.parallel is not None:
         return None
     size = round(PROBE_BYTES_PER_PARAMETER * trainable_elements(state.model))
+    # The state still describes the earlier members here.
     was_reported = bool(state.link_rates and _equal_shards_setting(state))
     (any_has_budget,) = max_over_ranks(group, [state.config.memory.budget is not None])
     state.any_has_budget = bool(any_has_budget)
