@@ -47,7 +47,14 @@ GOAL = 1.7
 SHORTER = 0.85
 """The length of the second job on one host, relative to the first."""
 START_LIMIT_S = 300.0
-SETTINGS = ("lora.rank=96", "data.seq_len=128", f"eval.samples={HELD_OUT}", "eval.answers=0", "run.threads=1")
+SETTINGS = (
+    "lora.rank=96",
+    "data.seq_len=128",
+    "data.truncate=true",
+    f"eval.samples={HELD_OUT}",
+    "eval.answers=0",
+    "run.threads=1",
+)
 """With smaller adapters, the link would shrink until control messages fill it. Short samples let a core keep up."""
 
 
