@@ -86,6 +86,7 @@ def test_help_names_the_values_of_options(command: Command) -> None:
         assert option in shown
 
 
+@pytest.mark.always  # One top-level import in any command's module slows every command.
 @pytest.mark.parametrize(
     "words",
     [pytest.param(words, marks=[] if words in ([], ["train"]) else pytest.mark.slow) for words in COMMANDS],

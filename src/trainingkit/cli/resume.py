@@ -39,7 +39,6 @@ from trainingkit.core.files import short_path
 from trainingkit.core.logging import print_line, set_verbose
 from trainingkit.launch import console
 from trainingkit.launch.workers.program import restart_with_hash_seed
-from trainingkit.report.next_step import join_command
 
 if TYPE_CHECKING:
     from trainingkit.core.runfolder import RunFolder
@@ -118,6 +117,7 @@ def resume(
     """
     from trainingkit.launch.hosts.host_record import HostRecord, ScriptRecord
     from trainingkit.launch.hosts.reconnect import reconnects_by_default
+    from trainingkit.report.next_step import join_command
 
     set_verbose(verbose)
     folder = choose_run(run and to_working_folder(run), prefer=_is_unfinished)
