@@ -9,6 +9,7 @@ import pytest
 from transformers import AutoModelForCausalLM
 
 from support.documents import loss_of_separate_documents
+from support.pretrained import tiny_chat_model
 from support.promises import saved_step
 from support.streamed_corpora import SHARD_BYTES, as_jsonl, documents, use_small_shards
 from trainingkit.config.recipe import load_run_recipe
@@ -99,6 +100,22 @@ def test_an_encoder_trains_on_a_stream_with_short_shards(command):
     Path("bert.json").write_text(json.dumps({"model_type": "bert", "vocab_size": 300, **shape}))
     ended = command("train", "pretrain", "--data", "web", "--model", "bert.json", "--set", "data.stream=on", *OPTIONS)
     assert ended.code == 0 and "streamed" in ended.stdout, ended.stderr
+
+
+@pytest.mark.long
+def test_a_published_model_continues_from_its_weights_on_a_streamed_mix(command):
+    base = tiny_chat_model(Path("base"))
+    for name in ("web", "code"):
+        Path(f"{name}.jsonl").write_bytes(as_jsonl(documents(name, 400)))
+    data = ("--data", "7:web.jsonl", "--data", "3:code.jsonl", "--set", "data.kind=corpus", "--set", "data.stream=on")
+    ended = command("train", "finetune", "--model", base, "--tokenizer", base, "--lora_r", 0, *data, *OPTIONS)
+    assert ended.code == 0 and "streamed" in ended.stdout, ended.stderr
+    assert command("export", "run", "model", "--dtype", "fp32").code == 0
+    before = AutoModelForCausalLM.from_pretrained(base).state_dict()
+    after = AutoModelForCausalLM.from_pretrained("model").state_dict()
+    # Five steps at the default rate of 2e-5 move each weight by far less than a new initialization would.
+    for name, weight in before.items():
+        assert 0 < (after[name] - weight).abs().max() < 1e-3, name
 
 
 @pytest.mark.long
