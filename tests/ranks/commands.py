@@ -1,7 +1,8 @@
 """Make a forked process behave like a newly started Python command.
 
 It gets its own arguments, environment, working directory, path, output and session. It does not rerun imports, read
-OMP_NUM_THREADS or draw a hash seed, so tests of those need `fresh=True`.
+OMP_NUM_THREADS or draw a hash seed, so tests of those need `fresh=True`. A `sitecustomize.py` on its PYTHONPATH runs
+after the imports, so a patch must also reach the modules that have imported the name.
 
 It exits right after the exit handlers, because interpreter shutdown can abort the process if a thread is in native
 code (see `trainingkit.cluster.worker_exit`).
@@ -116,6 +117,9 @@ def _run(command: Command) -> None:
     kind, *rest = command.words
     named = [entry for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry]
     sys.path[:] = ["", *named, *installed]
+    if any(Path(entry, "sitecustomize.py").is_file() for entry in named):
+        sys.modules.pop("sitecustomize", None)
+        importlib.import_module("sitecustomize")
     if kind == "-m":
         sys.path[0] = str(Path.cwd())
         sys.argv = rest

@@ -49,11 +49,17 @@ sync = { embeddings = true }
 """
 SLOW_LINK = """\
 import os
-from trainingkit.cluster import machine
-from trainingkit.cluster.probe import collectives
+import sys
+from trainingkit.cluster.machine import host_key
+from trainingkit.cluster.probe.collectives import measure_growing_all_reduces
 
-machine.host_key = lambda: "host-" + os.environ.get("RANK", "0")
-collectives.measure_growing_all_reduces = lambda *_, **__: (100_000, 1.0, 0.06)
+def replace_everywhere(function, replacement):
+    for name, module in list(sys.modules.items()):
+        if name.startswith("trainingkit.") and vars(module).get(function.__name__) is function:
+            setattr(module, function.__name__, replacement)
+
+replace_everywhere(host_key, lambda: "host-" + os.environ.get("RANK", "0"))
+replace_everywhere(measure_growing_all_reduces, lambda *_, **__: (100_000, 1.0, 0.06))
 """
 """As `sitecustomize`, it makes "auto" see a host per worker and always the same link, so that it keeps its level."""
 CHOOSE_AND_STOP = """\
@@ -231,17 +237,17 @@ def _launch(root: Path, name: str, words: Sequence[str]) -> None:
     if not others:
         _succeed(first, words)
         return
-    if fresh := CASES[name].has_host_names:
+    if CASES[name].has_host_names:
         for folder in (first, *others):
             (folder / "sitecustomize.py").write_text(f"import socket\nsocket.gethostname = lambda: {folder.name!r}\n")
     with contextlib.ExitStack() as stack:
         access = "--invite" if CASES[name].invited else "--trusted-network"
         options = ["--hosts", str(1 + len(others)), "--listen", "127.0.0.1:0", access]
-        commands = [start_cli([*words, *options], cwd=first, fresh=fresh)]
+        commands = [start_cli([*words, *options], cwd=first)]
         stack.callback(commands[0].kill)
         address = expect(commands[0], r"trainingkit join (\S+)\n")[1]
         for folder in others:
-            commands.append(start_cli(["join", address], cwd=folder, fresh=fresh))
+            commands.append(start_cli(["join", address], cwd=folder))
             stack.callback(commands[-1].kill)
             if CASES[name].is_open and folder != others[-1]:  # Such hosts get their ranks in order of arrival.
                 expect(commands[0], rf"(?s)( is ready\..*){{{len(commands) - 1}}}")
@@ -253,7 +259,7 @@ def _launch(root: Path, name: str, words: Sequence[str]) -> None:
 def run_customized(folder: Path, words: Sequence[str], code: str, *, exit_code: int) -> None:
     """Run a command whose processes all execute `code` when they start."""
     (folder / "sitecustomize.py").write_text(code)
-    ended = run_cli(words, cwd=folder, deadline_s=DEADLINE_S, fresh=True)
+    ended = run_cli(words, cwd=folder, deadline_s=DEADLINE_S)
     assert ended.code == exit_code, ended.stdout + ended.stderr
 
 
