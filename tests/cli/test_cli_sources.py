@@ -108,7 +108,10 @@ def test_a_published_model_continues_from_its_weights_on_a_streamed_mix(command)
     for name in ("web", "code"):
         Path(f"{name}.jsonl").write_bytes(as_jsonl(documents(name, 400)))
     data = ("--data", "7:web.jsonl", "--data", "3:code.jsonl", "--set", "data.kind=corpus", "--set", "data.stream=on")
-    ended = command("train", "finetune", "--model", base, "--tokenizer", base, "--lora_r", 0, *data, *OPTIONS)
+    words = ("train", "finetune", "--model", base, "--lora_r", 0, *data, *OPTIONS)
+    refused = command(*words)
+    assert refused.code == 2 and "Add --tokenizer" in refused.stderr
+    ended = command(*words, "--tokenizer", base)
     assert ended.code == 0 and "streamed" in ended.stdout, ended.stderr
     assert command("export", "run", "model", "--dtype", "fp32").code == 0
     before = AutoModelForCausalLM.from_pretrained(base).state_dict()

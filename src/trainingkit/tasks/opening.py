@@ -92,13 +92,19 @@ def _open_for_model(section: DataSection, model: Pretrained, *, from_scratch: bo
 @listing_once()
 def _open_pretraining_corpus(section: CorpusData, model: Pretrained | None, *, pretrained: bool) -> Corpus:
     """Open a pretraining corpus and attach its tokenizer, which the run saves for `export` and `chat`."""
-    if model is not None and (model.family not in ("decoder", "encoder") or (pretrained and section.tokenizer is None)):
+    if model is not None and model.family not in ("decoder", "encoder"):
         raise ConfigError(
-            "Pretraining on text requires a causal or masked language model with random weights.",
+            "Pretraining on text requires a causal or masked language model.",
             field="model",
             found=f"{'pretrained ' * pretrained}{model.config.model_type} ({model.family})",
             next_step="Use --size, or the configuration of a model such as GPT-2 or BERT. "
-            "To keep pretrained weights, use the finetune recipe.",
+            "For another task, use the finetune recipe without data.kind = 'corpus'.",
+        )
+    if model is not None and pretrained and section.tokenizer is None:
+        raise ConfigError(
+            "A pretrained model needs its own tokenizer, but the corpus names none.",
+            field="data.tokenizer",
+            next_step="Add --tokenizer with the model's name or folder.",
         )
     path = section.tokenizer_path()
     if path.is_dir() and (path / "tokenizer_config.json").is_file():
