@@ -2,7 +2,7 @@
 
 It gets its own arguments, environment, working directory, path, output and session. It does not rerun imports, read
 OMP_NUM_THREADS or draw a hash seed, so tests of those need `fresh=True`. A `sitecustomize.py` on its PYTHONPATH runs
-after the imports, so a patch must also reach the modules that have imported the name.
+after the preloaded imports, so it must replace a function in each module that has imported it by name.
 
 It exits right after the exit handlers, because interpreter shutdown can abort the process if a thread is in native
 code (see `trainingkit.cluster.worker_exit`).
@@ -118,7 +118,7 @@ def _run(command: Command) -> None:
     named = [entry for entry in os.environ.get("PYTHONPATH", "").split(os.pathsep) if entry]
     sys.path[:] = ["", *named, *installed]
     if any(Path(entry, "sitecustomize.py").is_file() for entry in named):
-        sys.modules.pop("sitecustomize", None)
+        sys.modules.pop("sitecustomize", None)  # The zygote may have imported another one, such as Debian's.
         importlib.import_module("sitecustomize")
     if kind == "-m":
         sys.path[0] = str(Path.cwd())

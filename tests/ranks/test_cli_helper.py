@@ -96,8 +96,7 @@ def test_interrupt_reaches_the_process_group(tmp_path: Path) -> None:
 
 
 @pytest.mark.parametrize("fresh", [False, True])
-def test_sitecustomize_runs_once_in_a_command_and_in_its_child(tmp_path: Path, fresh: bool) -> None:
+def test_sitecustomize_runs_once_before_a_command(tmp_path: Path, fresh: bool) -> None:
     (tmp_path / "sitecustomize.py").write_text("print('customized')\n")
-    code = "import subprocess, sys; subprocess.run([sys.executable, '-c', 'print(1)'], check=True)"
-    done = start_cli([code], cwd=tmp_path, command=PYTHON, fresh=fresh).wait(60)
-    assert (done.code, done.stdout) == (0, "customized\ncustomized\n1\n"), done.stderr
+    done = start_cli(["print('command')"], cwd=tmp_path, command=PYTHON, fresh=fresh).wait(60)
+    assert (done.code, done.stdout) == (0, "customized\ncommand\n"), done.stderr

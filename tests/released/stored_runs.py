@@ -53,6 +53,7 @@ import sys
 from trainingkit.cluster.machine import host_key
 from trainingkit.cluster.probe.collectives import measure_growing_all_reduces
 
+# A forked command has already imported these functions by name.
 def replace_everywhere(function, replacement):
     for name, module in list(sys.modules.items()):
         if name.startswith("trainingkit.") and vars(module).get(function.__name__) is function:
